@@ -9,7 +9,7 @@ from servers import run_postgres
 from clusters import run_cluster
 from environment import Site
 from prometheus import run_prometheus, scrape_job, shortened_rules
-from support import tool
+from support import small_disk, tool
 
 TIGHT_LIMITS = """
 [limits]
@@ -25,8 +25,10 @@ retention = { size = "4MiB" }
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     tool("prometheus")
     with ExitStack() as stack:
+        directories = {name: tmp_path_factory.mktemp(name) for name in ("healthy", "faulty", "single")}
+        stack.enter_context(small_disk(directories["single"] / "n1"))
         healthy, faulty, single = clusters = [
-            stack.enter_context(run_cluster(f"pgcapture-{name}", tmp_path_factory.mktemp(name), size, config))
+            stack.enter_context(run_cluster(f"pgcapture-{name}", directories[name], size, config))
             for name, size, config in (("healthy", 3, ""), ("faulty", 3, ""), ("single", 1, TIGHT_LIMITS))
         ]
         jobs = [scrape_job(cluster.job, [node.metrics for node in cluster.nodes]) for cluster in clusters]

@@ -59,6 +59,20 @@ def running(command: Command, log: Path) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
+@contextmanager
+def small_disk(path: Path) -> Iterator[None]:
+    """Mounts a file system that a test can fill. Does nothing without root."""
+    if os.geteuid() != 0:
+        yield
+        return
+    path.mkdir()
+    run("mount", "-t", "tmpfs", "-o", "size=256m,mode=700", "tmpfs", path)
+    try:
+        yield
+    finally:
+        run("umount", "--lazy", path)
+
+
 def eventually(check: Callable[[], T]) -> T:
     """Repeats `check` until it raises no assertion or connection error. Raises the last error at the timeout."""
     deadline = time.monotonic() + WAIT_SECONDS

@@ -279,11 +279,24 @@ def test_a_flipped_bit_in_the_change_log(site: Site) -> None:
         ).confirm()
 
 
-def test_a_disk_below_its_free_space_target(site: Site) -> None:
-    node = site.single.nodes[0]
-    node.restart("--set=log.retention.free=99%", "--set=log.retention.size=100TiB")
-    with captured(site, site.single, "cramped"):
-        Incident(site.prometheus, site.single, "PgcaptureDiskLow", instance=node.metrics).confirm()
+def test_a_disk_that_fills_up(site: Site) -> None:
+    cluster, node = site.single, site.single.nodes[0]
+    if not node.data.is_mount():
+        pytest.skip("mounting a small disk needs root")
+    low = Incident(site.prometheus, cluster, "PgcaptureDiskLow", instance=node.metrics)
+    filler = node.data / "filler"
+    with captured(site, cluster, "cramped") as source:
+        low.wait_until_resolved()
+        try:
+            with pytest.raises(OSError, match="No space left"), filler.open("wb", buffering=0) as file:
+                while True:
+                    file.write(bytes(1 << 20))
+            source.insert()
+            low.confirm()
+        finally:
+            filler.unlink()
+        low.wait_until_resolved()
+        cluster.run("source", "show", source.name, "--until=caught-up")
 
 
 def test_consumers_that_stall_on_large_rows(site: Site) -> None:
