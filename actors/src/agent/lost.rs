@@ -31,15 +31,16 @@ use crate::{
 /// The reason of a gap that protects the source from retaining too much WAL.
 pub(super) const GUARD_REASON: &str = "wal_guard";
 
-/// The reasons of the gaps that an agent detects itself.
-const REASONS: [&str; 7] = [
-    "failover",
-    "other_server",
-    "publication_dropped",
-    "slot_ahead",
-    "slot_dropped",
-    "slot_invalidated",
-    GUARD_REASON,
+/// The reasons of the gaps that an agent detects itself, and the code with which it halts at each. A
+/// gap stores only its reason.
+const REASONS: [(&str, &ErrorCode); 7] = [
+    ("failover", &codes::SLOT_MISSING),
+    ("other_server", &codes::OTHER_SERVER),
+    ("publication_dropped", &codes::PUBLICATION_DROPPED),
+    ("slot_ahead", &codes::POSITION_AHEAD),
+    ("slot_dropped", &codes::SLOT_MISSING),
+    ("slot_invalidated", &codes::SLOT_INVALIDATED),
+    (GUARD_REASON, &codes::WAL_GUARD),
 ];
 
 /// Timeout for writing a gap to the change log before the slot is dropped without it. A blocked
@@ -174,9 +175,9 @@ impl Lost {
         let unknown = Self::new(&codes::POSITION_AHEAD, "declared_before", detail);
         match declared {
             Some(Gap { reason, detail, .. }) => Self {
+                error_code: error_code_of(&reason),
                 reason,
                 detail,
-                ..unknown
             },
             None => unknown,
         }
@@ -188,7 +189,7 @@ impl Lost {
         let cluster::Gap { from, reason, .. } = gap;
         let same = last.filter(|it| it.to.is_none() && it.reason == reason.as_str());
         Self {
-            error_code: &codes::POSITION_AHEAD,
+            error_code: error_code_of(reason),
             reason: Cow::Owned(reason.clone()),
             detail: same.map_or_else(
                 || format!("a gap was declared at {from} ({reason})"),
@@ -196,6 +197,11 @@ impl Lost {
             ),
         }
     }
+}
+
+fn error_code_of(reason: &str) -> &'static ErrorCode {
+    let known = REASONS.into_iter().find(|(known, _)| *known == reason);
+    known.map_or(&codes::POSITION_AHEAD, |(_, error_code)| error_code)
 }
 
 /// Returns the gap counter for a reason.
@@ -206,7 +212,7 @@ fn gaps_total(source: &str, reason: &str) -> Counter {
 
 /// Initializes the gap counters to zero, so that the first gap is visible as an increase.
 pub(super) fn init_counters(source: &str) {
-    for reason in REASONS {
+    for (reason, _) in REASONS {
         gaps_total(source, reason).increment(0);
     }
 }

@@ -86,6 +86,7 @@ async fn lost_and_accepted(
     // A plain resume does not accept the gap, so the source stays halted.
     harness.node.run("source resume shop").await?;
     harness.node.until_state("shop", "halted").await?;
+    harness.node.until_diagnostic("shop", code).await?;
     harness.node.run(ACCEPT).await?;
     harness.node.until_state("shop", "following").await?;
     harness.server.sql("INSERT INTO t VALUES (9)").await?;
@@ -116,6 +117,9 @@ async fn lost_and_accepted(
     let log = harness.node.log();
     assert_eq!(gaps.first(), Some(&closed), "{log}");
     assert_eq!(gaps.get(1).map(|gap| gap.1), Some(None), "{gaps:?} {log}");
+    harness.node.crash().await?;
+    let halted = harness.node.until_state("shop", "halted").await?;
+    assert_eq!(halted.trouble.unwrap_or_default().code, "PGC-S13");
     Ok(())
 }
 

@@ -94,7 +94,7 @@ async fn a_reached_wal_budget_is_reported_and_can_be_changed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hung_walsender_and_a_paused_source_are_still_measured() -> Result<()> {
+async fn a_hung_walsender_and_a_paused_or_halted_source_are_still_measured() -> Result<()> {
     let harness = captured_with_budget("--wal-budget 8MiB").await?;
     let Harness { server, node, .. } = &harness;
     let warns = |code: &'static str| {
@@ -137,6 +137,19 @@ async fn a_hung_walsender_and_a_paused_source_are_still_measured() -> Result<()>
         .await?;
     node.run("source show shop # paused … does not exist")
         .await?;
+
+    // A slot of the same name retains WAL while the source is halted at the gap.
+    node.run("source resume shop").await?;
+    node.until_state("shop", "halted").await?;
+    let recreate = "SELECT pg_create_logical_replication_slot('shop_pgcapture', 'pgoutput')";
+    server.sql(recreate).await?;
+    let is_at = |level: &'static str| {
+        move |wal: Option<&WalOutlook>| wal.is_some_and(|it| it.level == level)
+    };
+    until_budget(&harness, is_at("within")).await?;
+    fill(&harness).await?;
+    until_budget(&harness, is_at("reached")).await?;
+    node.run("source show shop # halted … PGC-S51").await?;
     Ok(())
 }
 

@@ -147,32 +147,33 @@ impl Sources {
             tokio::join!(
                 runner.run(&agents),
                 sources.sweep_until(&runner.stop),
-                sources.measure_paused_until(&runner.stop),
+                sources.measure_idle_until(&runner.stop),
             );
         })
     }
 
-    /// Measures the retained WAL of this node's paused sources at every probe interval.
-    async fn measure_paused_until(&self, stop: &CancellationToken) {
+    /// Measures the retained WAL of this node's idle sources at every probe interval.
+    async fn measure_idle_until(&self, stop: &CancellationToken) {
         let round = async || {
             tokio::time::sleep(self.limits.probe_interval).await;
-            let paused = self.paused_sources();
-            self.paused_wal.measure(&paused, &self.shared.probes).await;
+            let idle = self.idle_sources();
+            self.paused_wal.measure(&idle, &self.shared.probes).await;
         };
         while stop.run_until_cancelled(Box::pin(round())).await.is_some() {}
     }
 
-    fn paused_sources(&self) -> Vec<PausedSource> {
+    fn idle_sources(&self) -> Vec<PausedSource> {
         let state = Arc::clone(&self.consensus.state().borrow());
-        let is_paused = |it: &&Source| it.paused && it.has_database() && self.owns(&state, it);
-        let paused = state.definitions().filter(is_paused);
-        let paused = paused.map(|source| PausedSource {
+        let is_idle = |it: &&Source| it.has_database() && self.owns(&state, it) && self.is_idle(it);
+        let idle = state.definitions().filter(is_idle);
+        let idle = idle.map(|source| PausedSource {
             name: source.name.clone(),
             slot: source.slot.clone(),
             config: self.connection_of(source),
             guard: self.guard_of(&state, &source.name),
+            is_paused: source.paused,
         });
-        paused.collect()
+        idle.collect()
     }
 
     async fn start_agent(

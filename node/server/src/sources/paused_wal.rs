@@ -1,6 +1,7 @@
-//! Measures the retained WAL of paused sources, which have no agent to do it.
+//! Measures the retained WAL of idle sources: those that are paused, halted or failing to start. An
+//! agent measures only while it reads.
 //!
-//! The result is only reported. The policy of the limit does not apply to a paused source.
+//! The result is only reported. The policy of the limit does not apply to an idle source.
 
 use std::{
     collections::BTreeMap,
@@ -24,15 +25,16 @@ use super::error::SourceError;
 /// Maximum number of concurrent probes.
 const PROBES_MAX: usize = 32;
 
-/// A paused source that this node owns.
+/// An idle source that this node owns.
 pub(super) struct PausedSource {
     pub(super) name: String,
     pub(super) slot: String,
     pub(super) config: Result<Config, SourceError>,
     pub(super) guard: Option<WalGuard>,
+    pub(super) is_paused: bool,
 }
 
-/// The last measurement of each paused source.
+/// The last measurement of each idle source.
 #[derive(Debug)]
 pub(super) struct PausedWal {
     started: Instant,
@@ -44,8 +46,8 @@ struct Measurement {
     /// The limit that `budget` was created for.
     guard: Option<WalGuard>,
     budget: Option<WalBudget>,
-    retained_bytes: u64,
-    forecast: WalForecast,
+    /// The retained bytes and their forecast. `None` until a probe has succeeded.
+    figures: Option<(u64, WalForecast)>,
     /// Why the last probe failed.
     warning: Option<Diagnostic>,
 }
@@ -76,17 +78,30 @@ impl PausedWal {
         let slot = read_slot(source, probes, since).await;
         let mut measurements = self.lock();
         let measurement = measurements.entry(source.name.clone()).or_default();
-        match slot {
-            Ok(slot) => measurement.record(&slot, source.guard, self.started.elapsed()),
-            Err(text) => measurement.record_failure(&source.name, text),
-        }
+        let (name, now) = (&source.slot, self.started.elapsed());
+        let problem = match slot {
+            Ok(Some(slot)) if slot.invalidation_reason.is_none() => {
+                measurement.record(slot.retained_bytes, slot.safe_bytes(), source.guard, now);
+                None
+            }
+            Ok(slot) => {
+                measurement.record(0, None, source.guard, now);
+                let state = slot.map_or("does not exist", |_| "was invalidated by the server");
+                Some(format!("slot \"{name}\" {state}"))
+            }
+            // Keep the last figures, because the WAL may still be retained.
+            Err(text) => Some(text),
+        };
+        // The agent of any other idle source reports its own error.
+        measurement.set_warning(&source.name, problem.filter(|_| source.is_paused));
     }
 
-    /// Adds the last measurement to the status of a paused source.
+    /// Adds the last measurement to the status of an idle source.
     pub(super) fn add_to(&self, name: &str, status: &mut AgentStatus) {
         if let Some(measurement) = self.lock().get(name) {
-            status.wal_retained_bytes = measurement.retained_bytes;
-            status.wal_forecast = measurement.forecast;
+            if let Some(figures) = measurement.figures {
+                (status.wal_retained_bytes, status.wal_forecast) = figures;
+            }
             status.warnings.extend(measurement.warning.clone());
         }
     }
@@ -94,7 +109,8 @@ impl PausedWal {
     pub(super) fn forecasts(&self) -> BTreeMap<String, WalForecast> {
         let measurements = self.lock();
         let all = measurements.iter();
-        all.map(|(name, it)| (name.clone(), it.forecast)).collect()
+        all.filter_map(|(name, it)| Some((name.clone(), it.figures?.1)))
+            .collect()
     }
 
     /// Ignores lock poisoning: the next probe replaces a partial measurement.
@@ -106,20 +122,20 @@ impl PausedWal {
 }
 
 impl Measurement {
-    fn record(&mut self, slot: &SlotState, guard: Option<WalGuard>, now: Duration) {
+    fn record(&mut self, retained: u64, safe: Option<u64>, guard: Option<WalGuard>, now: Duration) {
         if self.guard != guard {
             (self.guard, self.budget) = (guard, guard.map(WalBudget::new));
         }
-        let (retained, safe) = (slot.retained_bytes, slot.safe_bytes());
         let budget = self.budget.as_mut();
         let forecast = budget.map(|budget| budget.observe(now, retained, safe));
-        self.forecast = forecast.unwrap_or_default();
-        self.retained_bytes = retained;
-        self.warning = None;
+        self.figures = Some((retained, forecast.unwrap_or_default()));
     }
 
-    /// Keeps the last figures, because the WAL may still be retained.
-    fn record_failure(&mut self, source: &str, text: String) {
+    fn set_warning(&mut self, source: &str, problem: Option<String>) {
+        let Some(text) = problem else {
+            self.warning = None;
+            return;
+        };
         let code = WAL_NOT_MEASURED.code;
         let next = WAL_NOT_MEASURED.next.replace(NAME, source);
         if self.warning.as_ref().is_none_or(|it| it.text != text) {
@@ -129,22 +145,15 @@ impl Measurement {
     }
 }
 
-/// Returns the source's slot, or the reason why its retained WAL is unknown.
+/// Returns the source's slot if it exists, or the reason why its retained WAL is unknown.
 async fn read_slot(
     source: &PausedSource,
     probes: &Probes,
     since: Instant,
-) -> Result<SlotState, String> {
+) -> Result<Option<SlotState>, String> {
     let config = source.config.as_ref();
     let config = config.map_err(|error| format!("cannot measure retained WAL: {error}"))?;
     let found = probes.of(config).probe(config, since).await;
     let found = found.ok_or("cannot measure retained WAL: the database cannot be queried")?;
-    let name = &source.slot;
-    match found.slots.get(name) {
-        None => Err(format!("slot \"{name}\" does not exist")),
-        Some(slot) if slot.invalidation_reason.is_some() => {
-            Err(format!("slot \"{name}\" was invalidated by the server"))
-        }
-        Some(slot) => Ok(slot.clone()),
-    }
+    Ok(found.slots.get(&source.slot).cloned())
 }

@@ -56,7 +56,7 @@ impl Sources {
             Some(status) => status.borrow().clone(),
             None => AgentStatus::default(),
         };
-        if source.paused {
+        if source.paused || !measures_wal(status.state) {
             self.paused_wal.add_to(&source.name, &mut status);
         }
         if status.diagnostic.is_none() {
@@ -110,15 +110,22 @@ impl Sources {
         (is_read || is_followed) && !source.paused
     }
 
-    /// Returns the retained WAL forecast of each running or paused source of this node.
+    /// Returns whether the source has no agent that measures its retained WAL.
+    pub(super) fn is_idle(&self, source: &Source) -> bool {
+        let running = self.running.borrow();
+        let status = running.get(&source.name).map(|it| it.handle.status());
+        source.paused || status.is_none_or(|status| !measures_wal(status.borrow().state))
+    }
+
+    /// Returns the retained WAL forecast of each source of this node.
     #[must_use]
     pub fn wal_outlooks(&self) -> BTreeMap<String, WalForecast> {
         let running = self.running.borrow();
         let forecast = |(name, running): (&String, &Running)| {
             (name.clone(), running.handle.status().borrow().wal_forecast)
         };
-        let mut forecasts = self.paused_wal.forecasts();
-        forecasts.extend(running.iter().map(forecast));
+        let mut forecasts: BTreeMap<_, _> = running.iter().map(forecast).collect();
+        forecasts.extend(self.paused_wal.forecasts());
         forecasts
     }
 
@@ -234,6 +241,13 @@ impl Sources {
             }
         }
     }
+}
+
+const fn measures_wal(state: AgentState) -> bool {
+    matches!(
+        state,
+        AgentState::Following | AgentState::CatchingUp | AgentState::Blocked
+    )
 }
 
 /// Sets a source's gauges for captured tables, the active reader and warnings. A warning gauge is 1
