@@ -223,6 +223,8 @@ impl Connection {
         self.session.server_version
     }
 
+    /// Returns the ID of the server's process, also behind a proxy that reports another one at login.
+    /// A physical walsender and a pooler's console run no SQL, so their ID is the reported one.
     #[must_use]
     pub const fn backend_pid(&self) -> i32 {
         self.session.backend_pid
@@ -256,7 +258,7 @@ impl Connection {
     async fn compare_settings<'a>(
         &mut self,
         required: BTreeMap<&'a str, &'a str>,
-    ) -> Result<(Option<i32>, Vec<(&'a str, &'a str)>), PgError> {
+    ) -> Result<(i32, Vec<(&'a str, &'a str)>), PgError> {
         let mut columns = vec!["pg_catalog.pg_backend_pid()".to_owned()];
         for name in required.keys() {
             columns.push(format!(
@@ -268,6 +270,8 @@ impl Connection {
         let values: Vec<Option<String>> = only(self.simple_query(&sql).await?)?.values()?;
         let mut values = values.into_iter();
         let pid = values.next().flatten().and_then(|pid| pid.parse().ok());
+        let pid =
+            pid.ok_or_else(|| PgError::Protocol("a session without a process ID".to_owned()))?;
         let differing = required
             .into_iter()
             .zip(values)
@@ -427,7 +431,8 @@ impl Endpoint<'_> {
         let required = settings::required(config);
         let (pid, differing) = connection.compare_settings(required).await?;
         // A pooler invents the process ID that it reports at login, but so do some other proxies.
-        let is_direct = pid == Some(connection.backend_pid());
+        let is_direct = pid == connection.session.backend_pid;
+        connection.session.backend_pid = pid;
         if !is_direct && !exclusive::is_dedicated(&mut connection.wire).await? {
             let mut other = with(accepted).await?;
             if !exclusive::stays_separate(&mut connection.wire, &mut other.wire).await? {
