@@ -2,4 +2,5 @@
 
 pub mod coverage;
 pub mod pattern;
+pub mod spares;
 pub mod watch;

@@ -7,7 +7,7 @@ use super::{host::CaptureSpec, parts::PipelineParts, status::Diagnostic, warning
 use crate::postgres::{
     Connection, PgError,
     catalog::pglogical::selection_of_slot,
-    ddl::{ddl_capture, maintain_ddl_capture, set_patterns_sql, update_ddl_capture},
+    ddl::{ddl_capture, empty_spares, maintain_ddl_capture, set_patterns_sql, update_ddl_capture},
 };
 
 /// SQLSTATEs that are worth a retry: lock timeout, deadlock, and a concurrent update by another
@@ -22,11 +22,11 @@ pub(super) async fn run(
 ) -> Result<bool, PgError> {
     let done = match update(parts, connection).await {
         Ok(true) => configure_triggers(parts, connection, wanted).await,
-        Ok(false) => Ok(()),
+        Ok(false) => Ok(true),
         Err(error) => Err(error),
     };
     match done {
-        Ok(()) => Ok(true),
+        Ok(is_done) => Ok(is_done),
         // A failure here must not stop the table comparison.
         Err(PgError::Server(error)) => {
             debug!(source = parts.spec.source, %error, "cannot update the event triggers; retrying later");
@@ -60,11 +60,12 @@ async fn update(parts: &PipelineParts, connection: &mut Connection) -> Result<bo
     Ok(now.is_current())
 }
 
+/// Returns `false` if a spare publication still has tables.
 async fn configure_triggers(
     parts: &PipelineParts,
     connection: &mut Connection,
     wanted: &CaptureSpec,
-) -> Result<(), PgError> {
+) -> Result<bool, PgError> {
     let publication = &parts.spec.publication;
     // pglogical sends a table only after the node has added it to the replication set.
     let is_pglogical = selection_of_slot(connection, &parts.spec.slot)
@@ -74,5 +75,7 @@ async fn configure_triggers(
     let patterns = set_patterns_sql(publication, spec);
     let sql = format!("{patterns} WHERE NOT pg_is_in_recovery()");
     connection.batch_execute(&sql).await?;
-    maintain_ddl_capture(connection, publication, wanted.has_replicas).await
+    let are_empty = empty_spares(connection, publication).await?;
+    maintain_ddl_capture(connection, publication, wanted.has_replicas).await?;
+    Ok(are_empty)
 }

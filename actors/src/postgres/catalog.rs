@@ -16,6 +16,7 @@ mod restart_points;
 mod schemas;
 mod server;
 mod slots;
+mod spares;
 mod standbys;
 mod tables;
 mod types;
@@ -38,6 +39,7 @@ pub use self::{
         SlotHolder, SlotState, drop_slot, slot, slot_holder, slot_holders, slot_in_use_error,
         slots, terminate_holder, terminate_walsender,
     },
+    spares::{create_spares_sql, drop_publication_sql, publication_tables},
     standbys::{Standbys, safe_on_standbys, standbys, wake_standbys},
     tables::{
         filtered_tables, full_identity_keys, publication, published_ancestor,
@@ -52,6 +54,7 @@ pub use self::{
 pub(in crate::postgres) use self::{
     schemas::SCHEMAS,
     slots::{STAND_IN_SUFFIX, current_slot, stand_in_name},
+    spares::{publication_names, spare_members, spares, with_spares},
     tables::is_key,
     types::{PARTS, is_bound_to_database, lacks_binary, transcoder},
 };

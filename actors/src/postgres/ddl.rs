@@ -37,6 +37,8 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
         include_str!("ddl/install.sql"),
         include_str!("ddl/record.sql"),
         include_str!("ddl/owners.sql"),
+        include_str!("ddl/spares.sql"),
+        include_str!("ddl/waits.sql"),
         include_str!("ddl/tables.sql"),
         include_str!("ddl/access.sql"),
         include_str!("ddl/triggers.sql"),
@@ -51,7 +53,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 
 /// The script that removes DDL capture, in one transaction.
 pub const REMOVE: &str = include_str!("ddl/remove.sql");
@@ -319,6 +321,13 @@ pub async fn waiting_tables(
 ) -> Result<Vec<u32>, PgError> {
     let sql = "SELECT pgcapture.waiting_tables($1) WHERE NOT pg_is_in_recovery()";
     connection.query_column(sql, &[&publication]).await
+}
+
+/// Moves tables from the spare publications into the publication, and returns whether none is left. The triggers must be
+/// [current](DdlCapture::is_current).
+pub async fn empty_spares(connection: &mut Connection, publication: &str) -> Result<bool, PgError> {
+    let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN true ELSE pgcapture.empty_spares($1) END";
+    connection.query_value(sql, &[&publication]).await
 }
 
 /// Returns whether the source may have truncated a partition without reporting it before the given

@@ -7,7 +7,10 @@
 
 use std::{io, time::Duration};
 
-use pgcapture_engine::codes::{ErrorCode, source};
+use pgcapture_engine::{
+    codes::{ErrorCode, source},
+    tables::spares::mentions_spare,
+};
 
 /// How the owner of a pipeline should react to an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -207,6 +210,8 @@ impl ServerError {
             ("53400", _) if routine.contains("Slot") || mentions("slot") => &source::NO_FREE_SLOT,
             ("53300", _) if mentions("max_wal_senders") => &source::NO_FREE_WALSENDER,
             ("55006", _) => &source::SLOT_IN_USE,
+            // The next attempt reads the spare publications that remain.
+            ("42704", _) if mentions_spare(&self.message) => &source::SERVER_UNAVAILABLE,
             ("42704", _) if routine.contains("ublication") || mentions("publication") => {
                 &source::PUBLICATION_MISSING
             }

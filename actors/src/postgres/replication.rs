@@ -25,6 +25,7 @@ use self::{
     status::copy_done,
 };
 use super::{
+    catalog::publication_names,
     connection::{
         Connection,
         framing::{FRAME_BYTES_MAX, malformed},
@@ -34,6 +35,7 @@ use super::{
     },
     error::PgError,
     quote_ident, quote_literal,
+    row::only,
 };
 use crate::supervise::Task;
 
@@ -89,8 +91,8 @@ impl ReplicationOptions {
 
     /// Always uses protocol version 1, which sends each transaction whole at its commit. Later
     /// versions add streaming of in-progress transactions.
-    fn command(&self) -> String {
-        let publications = quote_literal(&quote_ident(&self.publication));
+    fn command(&self, publications: &str) -> String {
+        let publications = quote_literal(publications);
         let mut options = format!("proto_version '1', publication_names {publications}");
         if self.binary {
             options.push_str(", binary 'true'");
@@ -117,10 +119,12 @@ impl Connection {
     /// Fails if, for example, the slot is missing, in use or invalidated. Decoding errors are
     /// returned by [`ReplicationStream::receive`].
     pub async fn start_replication(
-        self,
+        mut self,
         options: &ReplicationOptions,
     ) -> Result<ReplicationStream, PgError> {
-        self.start_stream(&options.command(), options).await
+        let names = publication_names(&quote_literal(&options.publication));
+        let names: String = only(self.simple_query(&format!("SELECT {names}")).await?)?.value()?;
+        self.start_stream(&options.command(&names), options).await
     }
 
     /// Starts streaming raw WAL on behalf of a slot. The connection must use

@@ -31,8 +31,9 @@ pub use self::{
 };
 use super::{
     Config, Connection, PgError, Replication,
+    catalog::publication_names,
     connection::{copy, framing::FRAME_BYTES_MAX, reader::Reader, wire::Wire},
-    quote_ident, quote_literal,
+    quote_literal,
     row::{FromField, Row, at_most_one},
 };
 
@@ -212,7 +213,7 @@ impl SlotCopy {
     }
 
     fn command(&self, upto: Lsn) -> String {
-        let publications = quote_literal(&quote_ident(&self.options.publication));
+        let publications = publication_names(&quote_literal(&self.options.publication));
         let mut arguments = format!("'proto_version', '1', 'publication_names', {publications}");
         if self.options.binary {
             arguments.push_str(", 'binary', 'true'");

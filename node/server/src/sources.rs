@@ -36,6 +36,7 @@ mod server_end;
 mod setup;
 mod setup_lock;
 mod slot_waits;
+mod spares;
 mod status;
 mod topic_capture;
 

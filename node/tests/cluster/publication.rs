@@ -50,7 +50,9 @@ async fn nodes_that_declare_the_same_source_set_it_up_once() -> Result<()> {
         .await?;
     wait_for_state(&nodes[0], "following").await?;
     assert_eq!(
-        server.value("SELECT count(*) FROM pg_publication").await?,
+        server
+            .value("SELECT count(*) FROM pg_publication WHERE pubname !~ '^_spare'")
+            .await?,
         "1"
     );
     for node in &nodes {

@@ -27,7 +27,7 @@ async fn the_checker_detects_an_injected_loss_and_an_injected_duplicate() -> Res
     assert!(found.to_string().contains("1 doubled"), "{found:#}");
 
     // Changes to an unpublished table never arrive, while the stream continues.
-    let publication = "SELECT pubname FROM pg_publication";
+    let publication = "SELECT DISTINCT pubname FROM pg_publication_tables";
     let publication = harness.server.value(publication).await?;
     // Also remove the replica identity, or the node's next poll would publish the table again.
     let unpublish = format!(

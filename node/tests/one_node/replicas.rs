@@ -9,6 +9,7 @@ mod privileges;
 mod regression;
 mod repair;
 mod schema;
+mod spares;
 
 use pgcapture_harness::{Harness, Result, Server};
 

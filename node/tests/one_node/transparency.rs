@@ -1,7 +1,7 @@
 //! pgcapture is transparent to the application: a statement that works without it also works with
 //! it, and waits for no additional locks.
 
-use pgcapture_harness::{CommandOutput, Harness, Result, Server};
+use pgcapture_harness::{CommandOutput, Harness, Result, Server, Session};
 use tokio::process::Command;
 
 use crate::support::setups::{captured_with, with_tables};
@@ -120,34 +120,6 @@ async fn partitions_stay_writable_and_captured_on_each_major() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_tables_are_captured_from_their_first_row_without_blocking_each_other() -> Result<()> {
-    let harness = captured_with("CREATE TABLE t (id int PRIMARY KEY)", "").await?;
-    let (server, consumer) = (&harness.server, harness.consumer().await?);
-    let seeded = |table: &str| {
-        format!("CREATE TABLE {table} (id int PRIMARY KEY); INSERT INTO {table} VALUES (1)")
-    };
-    let open = server.session("postgres").await?;
-    open.sql(&format!("BEGIN; {}", seeded("first"))).await?;
-    // If this waited for the open transaction, it would hit the statement timeout.
-    let second = format!("SET statement_timeout = '20s'; {}", seeded("second"));
-    server.sql(&second).await?;
-    open.sql("COMMIT").await?;
-    let published = "SELECT count(*) FROM pg_publication_tables WHERE tablename = 'second'";
-    server.until(published, "1").await?;
-    consumer.caught_up(server).await?;
-    assert_eq!(consumer.rows("first").len(), 1);
-    let tail = "tail shop --from earliest --exit-at-end";
-    let warnings = harness.node.run(tail).await?.stderr;
-    assert!(!warnings.contains("public.first"), "{warnings}");
-    assert!(
-        consumer.rows("second").len() == 1
-            || warnings.contains("is missing rows or values that public.second"),
-        "{warnings}"
-    );
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn without_event_triggers_the_stream_reports_missing_earlier_rows() -> Result<()> {
     let harness = captured_with("CREATE TABLE t (id int PRIMARY KEY)", "--ddl off").await?;
     let server = &harness.server;
@@ -168,6 +140,38 @@ async fn without_event_triggers_the_stream_reports_missing_earlier_rows() -> Res
     Ok(())
 }
 
+/// Commits a transaction once another session has waited a while for one of its locks.
+async fn commit_once_awaited(server: &Server, session: &Session) -> Result<()> {
+    let waits = "SELECT count(*) FROM pg_locks JOIN pg_stat_activity USING (pid) \
+                 WHERE NOT granted AND waitstart < now() - '200 ms'::interval AND application_name !~ '^pgcapture'";
+    server.until(waits, "1").await?;
+    session.sql("COMMIT").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_grant_succeeds_beside_a_transaction_that_drops_the_key_on_each_major() -> Result<()> {
+    let harness = captured_with(
+        "CREATE ROLE app; CREATE TABLE \"a, b\" (id int CONSTRAINT k PRIMARY KEY)",
+        "",
+    )
+    .await?;
+    let server = &harness.server;
+    let open = server.session("postgres").await?;
+    for grant in [
+        "GRANT SELECT, UPDATE (id) ON TABLE \"a, b\" TO app",
+        "REVOKE ALL ON ALL TABLES IN SCHEMA public FROM app",
+    ] {
+        open.sql("BEGIN; ALTER TABLE \"a, b\" DROP CONSTRAINT k")
+            .await?;
+        tokio::try_join!(server.sql(grant), commit_once_awaited(server, &open))?;
+        server
+            .sql("ALTER TABLE \"a, b\" ADD CONSTRAINT k PRIMARY KEY (id)")
+            .await?;
+    }
+    assert!(!server.log().contains("WARNING:"), "{}", server.log());
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn statements_work_while_a_transaction_holds_the_publication_on_each_major() -> Result<()> {
     let tables = "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE parted (id int PRIMARY KEY) PARTITION BY LIST (id); \
@@ -184,11 +188,26 @@ async fn statements_work_while_a_transaction_holds_the_publication_on_each_major
     server
         .sql("ALTER TABLE computed REPLICA IDENTITY FULL; DELETE FROM computed")
         .await?;
-    // This statement has to wait from PostgreSQL 15 on.
+    // The statement waits for the table's lock as it does without pgcapture, but not for the publication.
+    let vacuum = server.session("postgres").await?;
+    vacuum
+        .sql("BEGIN; LOCK t IN SHARE UPDATE EXCLUSIVE MODE")
+        .await?;
+    let impatient = server
+        .sql("SET lock_timeout = '200ms'; ALTER TABLE t SET UNLOGGED")
+        .await;
+    assert!(
+        format!("{impatient:?}").contains("lock timeout"),
+        "{impatient:?}"
+    );
     tokio::try_join!(
         server.sql("ALTER TABLE t SET UNLOGGED"),
-        open.sql("SELECT pg_sleep(0.5); COMMIT")
+        commit_once_awaited(server, &vacuum)
     )?;
+    let orphans = "SELECT count(*) FROM pg_depend WHERE classid = 'pg_publication_rel'::regclass \
+                   AND objid NOT IN (SELECT oid FROM pg_publication_rel)";
+    assert_eq!(server.value(orphans).await?, "0");
+    open.sql("COMMIT").await?;
     let published =
         "SELECT string_agg(tablename, ' ' ORDER BY tablename) FROM pg_publication_tables";
     server

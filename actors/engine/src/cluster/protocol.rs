@@ -48,6 +48,9 @@ pub const PROTOCOL_STATE_TOPIC: u32 = 8;
 /// Change log segments may be compressed, because no node can return to a binary that cannot read them.
 pub const PROTOCOL_COMPRESSED_LOG: u32 = 8;
 
+/// A publication may have spares, because every node reads them.
+pub const PROTOCOL_SPARE_PUBLICATIONS: u32 = 8;
+
 /// Allows `http://` and `https://` service URLs for topics.
 pub(super) const PROTOCOL_HTTP_LOOKUP: u32 = 8;
 

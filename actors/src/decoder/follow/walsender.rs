@@ -67,17 +67,19 @@ impl Listening {
             frame(b'Z', "I"),
         ];
         to_client.write_all(&login.concat()).await.unwrap();
-        assert_eq!(from_client.read_u8().await.unwrap(), b'Q');
-        let check = read_body(&mut from_client).await;
-        assert!(check.starts_with(b"SELECT"), "{check:?}");
-        // One text column with the process ID of the login, and no setting that differs.
-        let done = [
-            frame(b'T', [&b"\0\x01pid\0"[..], &[0; 18]].concat()),
-            frame(b'D', "\0\x01\0\0\0\x017"),
-            frame(b'C', "SELECT 1\0"),
-            frame(b'Z', "I"),
-        ];
-        to_client.write_all(&done.concat()).await.unwrap();
+        // The login asks for its process ID, and the stream for its publications. Each gets one text column.
+        for value in ["7", "p"] {
+            assert_eq!(from_client.read_u8().await.unwrap(), b'Q');
+            let query = read_body(&mut from_client).await;
+            assert!(query.starts_with(b"SELECT"), "{query:?}");
+            let done = [
+                frame(b'T', [&b"\0\x01pid\0"[..], &[0; 18]].concat()),
+                frame(b'D', ["\0\x01\0\0\0\x01", value].concat()),
+                frame(b'C', "SELECT 1\0"),
+                frame(b'Z', "I"),
+            ];
+            to_client.write_all(&done.concat()).await.unwrap();
+        }
         assert_eq!(from_client.read_u8().await.unwrap(), b'Q');
         let command = read_body(&mut from_client).await;
         assert!(command.starts_with(b"START_REPLICATION"), "{command:?}");

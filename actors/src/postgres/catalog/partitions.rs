@@ -12,6 +12,7 @@ use pgcapture_engine::{
 };
 
 use super::slots::current_slot;
+use super::spares::with_spares;
 use crate::postgres::{Connection, PgError, Row, quote_literal, row::only};
 
 /// Timeout for queries that lock or read an application's table.
@@ -82,11 +83,12 @@ pub async fn cached_entries(
         "SET LOCAL jit = off; \
          WITH source AS (SELECT p.oid AS publication, puballtables, pubviaroot, age(catalog_xmin) AS slot_age \
            FROM pg_publication p, {} WHERE pubname = {} AND plugin = 'pgoutput'), \
-         members AS (SELECT prrelid FROM pg_publication_rel JOIN source ON prpubid = publication), \
+         members AS (SELECT prrelid FROM pg_publication_rel WHERE prpubid IN ({})), \
          member_schemas AS ({member_schemas}) {queries}; \
          SELECT pg_current_wal_flush_lsn()",
         current_slot(slot),
         quote_literal(publication),
+        with_spares(&quote_literal(publication)),
     );
     let mut rows = connection.simple_query(&sql).await?;
     let end = only(Vec::from_iter(rows.pop()))?.value()?;

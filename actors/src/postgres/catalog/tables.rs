@@ -11,7 +11,10 @@ use pgcapture_engine::{
     tables::coverage::{Generated, Identity, IdentitySetting, Key, Publication, Table, TableKind},
 };
 
-use super::server::{FLUSH_LSN, flush_lsn};
+use super::{
+    server::{FLUSH_LSN, flush_lsn},
+    spares::{publication_tables, with_spares},
+};
 use crate::postgres::{Connection, PgError, Row};
 
 /// First version whose publications support schemas, row filters and column lists.
@@ -95,7 +98,7 @@ pub async fn publication(
     }))
 }
 
-/// Returns the query for publication `$1`, with the tables and schemas that it names.
+/// Returns the query for publication `$1`, with the tables and schemas that it or its spares name.
 fn publication_query(version: u32) -> String {
     let generated = if version >= GENERATED_SINCE {
         "p.pubgencols <> 'n'"
@@ -113,7 +116,10 @@ fn publication_query(version: u32) -> String {
     } else {
         "ARRAY[]::name[]"
     };
-    let tables = "SELECT r.prrelid FROM pg_publication_rel r WHERE r.prpubid = p.oid";
+    let tables = format!(
+        "SELECT r.prrelid FROM pg_publication_rel r WHERE r.prpubid IN ({})",
+        with_spares("$1::name")
+    );
     format!(
         "SELECT p.pubname, p.oid, p.puballtables, p.pubinsert, p.pubupdate, p.pubdelete, \
          p.pubtruncate, p.pubviaroot, {generated} AS generated, \
@@ -141,9 +147,10 @@ pub async fn published_names(
     connection: &mut Connection,
     publication: &str,
 ) -> Result<Vec<TableName>, PgError> {
-    let sql = "SELECT schemaname, tablename FROM pg_catalog.pg_publication_tables \
-               WHERE pubname = $1::pg_catalog.name AND schemaname <> 'pgcapture'";
-    let rows = connection.query(sql, &[&publication]).await?;
+    let published = publication_tables(connection.server_version(), "$1::name");
+    let sql =
+        format!("SELECT schemaname, tablename FROM {published} p WHERE schemaname <> 'pgcapture'");
+    let rows = connection.query(&sql, &[&publication]).await?;
     rows.iter().map(published_name).collect()
 }
 
@@ -155,12 +162,15 @@ pub async fn published_generated_columns(
     if connection.server_version() < GENERATED_SINCE {
         return Ok(Vec::new());
     }
-    let sql = "SELECT schemaname, tablename, a.attname FROM pg_catalog.pg_publication_tables \
-               JOIN pg_catalog.pg_namespace n ON n.nspname = schemaname \
-               JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = tablename \
-               JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attname = ANY (attnames) \
-               WHERE pubname = $1::pg_catalog.name AND a.attgenerated = 's'";
-    let rows = connection.query(sql, &[&publication]).await?;
+    let published = publication_tables(connection.server_version(), "$1::name");
+    let sql = format!(
+        "SELECT schemaname, tablename, a.attname FROM {published} p \
+         JOIN pg_catalog.pg_namespace n ON n.nspname = schemaname \
+         JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = tablename \
+         JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attname = ANY (attnames) \
+         WHERE a.attgenerated = 's'"
+    );
+    let rows = connection.query(&sql, &[&publication]).await?;
     let column = |row: &Row| Ok((published_name(row)?, row.get("attname")?));
     rows.iter().map(column).collect()
 }
@@ -171,18 +181,20 @@ pub async fn published_ancestor(
     publication: &str,
     table: &TableName,
 ) -> Result<Option<TableName>, PgError> {
-    let sql = "SELECT schemaname, tablename FROM pg_catalog.pg_publication_tables \
-               WHERE pubname = $1::pg_catalog.name AND (schemaname, tablename) IN ( \
-                   SELECT an.nspname, a.relname \
-                   FROM pg_catalog.pg_class c \
-                   JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
-                   CROSS JOIN pg_catalog.pg_partition_ancestors(c.oid) AS ancestor (id) \
-                   JOIN pg_catalog.pg_class a ON a.oid = ancestor.id \
-                   JOIN pg_catalog.pg_namespace an ON an.oid = a.relnamespace \
-                   WHERE n.nspname = $2::pg_catalog.name AND c.relname = $3::pg_catalog.name)";
+    let published = publication_tables(connection.server_version(), "$1::name");
+    let sql = format!(
+        "SELECT schemaname, tablename FROM {published} p WHERE (schemaname, tablename) IN ( \
+           SELECT an.nspname, a.relname \
+           FROM pg_catalog.pg_class c \
+           JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+           CROSS JOIN pg_catalog.pg_partition_ancestors(c.oid) AS ancestor (id) \
+           JOIN pg_catalog.pg_class a ON a.oid = ancestor.id \
+           JOIN pg_catalog.pg_namespace an ON an.oid = a.relnamespace \
+           WHERE n.nspname = $2::pg_catalog.name AND c.relname = $3::pg_catalog.name)"
+    );
     let (schema, name) = (table.schema.as_str(), table.table.as_str());
     let rows = connection
-        .query(sql, &[&publication, &schema, &name])
+        .query(&sql, &[&publication, &schema, &name])
         .await?;
     rows.first().map(published_name).transpose()
 }

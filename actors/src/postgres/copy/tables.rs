@@ -11,7 +11,9 @@ use pgcapture_engine::{
 
 use super::CopyError;
 use crate::postgres::{
-    Connection, PgError, Row, catalog::is_bound_to_database, quote_literal, sequences,
+    Connection, PgError, Row,
+    catalog::{is_bound_to_database, publication_tables},
+    quote_literal, sequences,
 };
 
 /// First version whose publications support row filters and column lists.
@@ -285,13 +287,14 @@ fn heaps_sql(version: u32) -> String {
     } else {
         ("", "NULL")
     };
+    let published = publication_tables(version, "$1::name");
     format!(
         "SELECT hn.nspname AS schema, h.relname AS name, h.oid, \
          p.schemaname AS published_schema, p.tablename AS published_name, l.oid AS published_oid, \
          coalesce(pg_relation_size(h.oid), 0) / current_setting('block_size')::int AS pages, \
          coalesce(pg_table_size(h.oid), 0) AS bytes, coalesce(c.columns, '') AS columns, \
          c.is_text IS TRUE AS is_text, {filter} AS row_filter, coalesce(c.numbers::text, '') AS attnums \
-         FROM pg_publication_tables p \
+         FROM {published} p \
          JOIN pg_namespace ln ON ln.nspname = p.schemaname \
          JOIN pg_class l ON l.relname = p.tablename AND l.relnamespace = ln.oid \
          CROSS JOIN LATERAL (WITH RECURSIVE below (oid) AS (SELECT l.oid \
@@ -304,7 +307,7 @@ fn heaps_sql(version: u32) -> String {
              bool_or({}) AS is_text, array_agg(a.attnum ORDER BY a.attnum) AS numbers \
            FROM pg_attribute a WHERE a.attrelid = h.oid AND a.attnum > 0 AND NOT a.attisdropped \
              AND a.attgenerated = '' {names}) c \
-         WHERE p.pubname = $1::name AND p.schemaname <> 'pgcapture' ORDER BY 1, 2",
+         WHERE p.schemaname <> 'pgcapture' ORDER BY 1, 2",
         is_bound_to_database("a.atttypid")
     )
 }

@@ -205,6 +205,7 @@ GRANT USAGE ON SCHEMA pgcapture TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.set_patterns(text, jsonb) TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.take_over(text, jsonb) TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.maintain(text, boolean) TO public;
+GRANT EXECUTE ON FUNCTION pgcapture.empty_spares(text) TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.waiting_tables(text) TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.may_have_truncated(numeric) TO public;
 

@@ -1,6 +1,6 @@
 -- Keeps our publications in step with the application's DDL, without making a statement fail or wait.
 --
--- A publication is ours when pgcapture.ddl_patterns has rows for it.
+-- A publication is ours when pgcapture.ddl_patterns has rows for it. A table in one of its spares counts as its member.
 
 -- Sends a logical message about a table: schema, name and `more`, separated by zero bytes. Consumers read these, and so
 -- do the appliers of release 0.2.
@@ -118,9 +118,9 @@ BEGIN
 END
 $function$;
 
--- Adds a table to the publications that want it. When another transaction holds a publication, the node adds the table
--- later and reports its earlier rows as missing. The node also decides about partitions, tables that have partitions
--- already, and keys with generated columns.
+-- Adds a table to the publications that want it. When other transactions hold a publication and all its spares, the node
+-- adds the table later and reports its earlier rows as missing. The node also decides about partitions, tables that have
+-- partitions already, and keys with generated columns.
 CREATE OR REPLACE FUNCTION pgcapture.publish_table(id oid)
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
@@ -138,12 +138,11 @@ BEGIN
         AND nspname <> 'pgcapture' AND NOT puballtables AND pg_has_role(pubowner, relowner, 'USAGE')
         AND (SELECT NOT bool_or(is_excluded) FROM pgcapture.ddl_patterns
             WHERE publication = p.oid AND nspname LIKE schema_like AND relname LIKE table_like)
-        AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = ANY (above) AND prpubid = p.oid)
+        AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = ANY (above) AND pgcapture.main_publication(prpubid) = p.oid)
     LOOP
         is_added := false;
         IF pgcapture.make_acceptable(id, wanting.setting, wanting.oid) AND NOT wanting.is_for_node THEN
-            is_added := pgcapture.run_own(
-                format('ALTER PUBLICATION %I ADD TABLE ONLY %s', wanting.pubname, id::regclass), false);
+            is_added := pgcapture.add_table(id, wanting.oid);
             -- The table may be dropped again before the node adds it.
             IF NOT is_added AND pgcapture.is_new_table(id) THEN
                 PERFORM pgcapture.tell_of_table('table_stale', id, wanting.pubname::text);
@@ -162,41 +161,30 @@ RETURNS oid[] LANGUAGE sql STABLE AS $function$
     SELECT id || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(id))
 $function$;
 
--- Waits until no other transaction holds a publication: for lock_timeout, but 10 seconds at most. It polls, because
--- waiting for the lock itself could make the other transaction the victim of a deadlock.
-CREATE OR REPLACE FUNCTION pgcapture.await_publication(publication oid)
-RETURNS void LANGUAGE plpgsql AS $function$
-DECLARE
-    deadline constant timestamptz := clock_timestamp()
-        + least(nullif(current_setting('lock_timeout')::interval, '0'), '10 s');
-BEGIN
-    WHILE clock_timestamp() < deadline AND EXISTS (
-        SELECT FROM pg_locks WHERE classid = 'pg_publication'::regclass AND objid = publication AND granted
-        AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
-        AND mode = 'AccessExclusiveLock' AND pid IS DISTINCT FROM pg_backend_pid())
-    LOOP
-        PERFORM pg_sleep(0.05);
-    END LOOP;
-END
-$function$;
-
 -- Takes tables out of our publications until publishing them is harmless again. The application's statement would fail
--- otherwise, so this waits for the publication. The replica of an upgrade has our publication too, perhaps without
--- patterns.
+-- otherwise, so this bypasses a lock on the publication, or else waits for it. The replica of an upgrade has our
+-- publication too, perhaps without patterns.
 CREATE OR REPLACE FUNCTION pgcapture.unpublish_tables(ids oid[])
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     holding record;
+    may_delete boolean;
 BEGIN
     FOR holding IN SELECT pubname, p.oid, prrelid FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid
-        WHERE prrelid = ANY (ids) AND (prpubid IN (SELECT publication FROM pgcapture.ddl_patterns)
+        WHERE prrelid = ANY (ids) AND (pgcapture.is_our_publication(prpubid)
             OR pgcapture.is_replaying()
             AND prpubid IN (SELECT prpubid FROM pg_publication_rel WHERE prrelid = 'pgcapture.ddl_logs'::regclass))
     LOOP
-        PERFORM pgcapture.await_publication(holding.oid);
+        may_delete := pgcapture.may_delete_membership(holding.prrelid);
+        IF NOT may_delete THEN
+            PERFORM pgcapture.await_publication(holding.oid);
+        END IF;
         IF pgcapture.run_own(
             format('ALTER PUBLICATION %I DROP TABLE ONLY %s', holding.pubname, holding.prrelid::regclass), false)
         THEN
+            PERFORM pgcapture.publish_later(holding.prrelid);
+        ELSIF may_delete THEN
+            PERFORM pgcapture.delete_membership(holding.prrelid, holding.oid);
             PERFORM pgcapture.publish_later(holding.prrelid);
         ELSE
             RAISE WARNING 'pgcapture could not take % out of publication %', holding.prrelid::regclass, holding.pubname
@@ -268,7 +256,7 @@ BEGIN
         RETURN;
     END IF;
     holding := ARRAY(SELECT prpubid FROM pg_publication_rel WHERE prrelid = ANY (pgcapture.with_ancestors(id))
-        AND prpubid IN (SELECT publication FROM pgcapture.ddl_patterns));
+        AND pgcapture.is_our_publication(prpubid));
     -- The old rows of a partition are sent as if it had the identity of its root.
     follows_parent := found_table.relispartition AND EXISTS (
         SELECT FROM pg_partition_ancestors(id) JOIN pgcapture.ddl_state ON kind = 'identity' AND relation = relid
@@ -323,7 +311,7 @@ BEGIN
     IF EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'unpublished' AND relation = id) THEN
         PERFORM pgcapture.publish_table(id);
         IF EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = ANY (pgcapture.with_ancestors(id))
-            AND prpubid IN (SELECT publication FROM pgcapture.ddl_patterns))
+            AND pgcapture.is_our_publication(prpubid))
         THEN
             PERFORM pgcapture.forget_table('unpublished', id);
         END IF;
@@ -332,13 +320,19 @@ END
 $function$;
 
 -- Tells whether the rewrite of a table gives the same values on a replica: the statement only changes the types of
--- columns, with casts at most.
+-- columns, with casts at most. A cast from text runs the type's input function, which may read the clock ('now') or the
+-- catalog unless it is immutable. The search_path is unknown, so every type of that name counts. Enums are the same on a
+-- replica.
 CREATE OR REPLACE FUNCTION pgcapture.only_casts(words text)
-RETURNS boolean LANGUAGE sql IMMUTABLE AS $function$
+RETURNS boolean LANGUAGE sql STABLE AS $function$
     SELECT coalesce(regexp_replace(words,
         '[[:<:]]using[[:space:]]+(?!current_|local|session_|system_|user[[:>:]])("[^"]*"|[a-z_][a-z0-9_]*)[[:space:]]*'
             || '(::[[:space:]]*[a-z0-9_."]+( precision| varying)?([(][0-9, ]+[)])?)*[[:space:]]*(,|$)',
         '', 'gi') !~* '[[:<:]](using|add)[[:>:]]', false)
+    AND NOT EXISTS (
+        SELECT FROM regexp_matches(words, '::[[:space:]]*(?:[a-z0-9_."]+[.])?"?([a-z0-9_]+)', 'gi') cast_to
+        JOIN pg_type ON typname IN (cast_to[1], lower(cast_to[1])) JOIN pg_proc p ON p.oid = typinput
+        WHERE provolatile <> 'i' AND typtype <> 'e')
 $function$;
 
 -- Reports all tables of a publication once it sends every kind of change again. State of kind `partial` lists the
@@ -366,6 +360,7 @@ DECLARE
     stack text;
     words text;
     id oid;
+    is_waiting boolean := false;
 BEGIN
     GET DIAGNOSTICS stack = PG_CONTEXT;
     -- DROP INDEX CONCURRENTLY must be the first to write in its transaction.
@@ -381,14 +376,34 @@ BEGIN
             FROM '(?i)^[[:space:]]*alter[[:space:]]+table[[:space:]]*(?:if[[:space:]]+exists[[:space:]]+)?'
                 || '(?:only[[:space:]]+)?((?:"[^"]*"|[^[:space:]"*])+)'),
             current_setting('pgcapture.caller_schemas')::text[]);
-        PERFORM pgcapture.unpublish_tables(ARRAY[id]) FROM pg_class
-        WHERE oid = id AND pg_has_role(current_setting('pgcapture.caller_role')::name, relowner, 'USAGE')
-        AND (words ~* '[[:<:]]set[[:space:]]+unlogged[[:>:]]' OR words ~* '[[:<:]]set[[:space:]]+expression[[:>:]]'
-            AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = id AND attgenerated = 'v'));
+        IF EXISTS (SELECT FROM pg_class
+            WHERE oid = id AND pg_has_role(current_setting('pgcapture.caller_role')::name, relowner, 'USAGE'))
+            AND (words ~* '[[:<:]]set[[:space:]]+unlogged[[:>:]]' OR words ~* '[[:<:]]set[[:space:]]+expression[[:>:]]'
+                AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = id AND attgenerated = 'v'))
+        THEN
+            is_waiting := true;
+            PERFORM pgcapture.lock_for_removal(id);
+            is_waiting := false;
+            PERFORM pgcapture.unpublish_tables(ARRAY[id]);
+        END IF;
+    ELSIF TG_TAG IN ('GRANT', 'REVOKE') THEN
+        words := (pgcapture.running_statement(stack, TG_TAG, false)).words;
+        is_waiting := true;
+        PERFORM pgcapture.await_granted_tables(words);
     ELSIF TG_TAG = 'DROP OWNED' THEN
         PERFORM pgcapture.forget_readers(concat(stack, current_query()));
+    ELSIF TG_TAG IN ('ALTER PUBLICATION', 'DROP PUBLICATION') THEN
+        -- The statement expects every captured table in the publication itself.
+        PERFORM pgcapture.move_tables(oid, '2 s'::interval) FROM pg_publication
+        WHERE oid IN (SELECT publication FROM pgcapture.ddl_patterns)
+        AND position(lower(pubname) IN lower(concat(stack, current_query()))) > 0
+        AND pg_has_role(current_setting('pgcapture.caller_role')::name, pubowner, 'USAGE');
     END IF;
 EXCEPTION WHEN OTHERS THEN
+    -- The statement would have got this lock timeout or deadlock itself.
+    IF is_waiting AND SQLSTATE IN ('55P03', '40P01') THEN
+        RAISE;
+    END IF;
     RAISE WARNING 'pgcapture could not prepare for this %: %', TG_TAG, SQLERRM
         USING HINT = 'Run `pgcapture source ddl install NAME` again, and verify replicas.';
 END
@@ -410,9 +425,9 @@ BEGIN
         PERFORM pgcapture.report_stale(leaf.relid::oid, pubname::text)
         FROM (SELECT inhrelid FROM pg_inherits WHERE inhparent = id AND pgcapture.is_recent(xmin) OFFSET 0) attached,
             pg_partition_tree(inhrelid) leaf, pg_partition_ancestors(id) above
-        JOIN pg_publication_rel r ON prrelid = above.relid JOIN pg_publication p ON p.oid = prpubid
+        JOIN pg_publication_rel r ON prrelid = above.relid JOIN pg_publication p ON p.oid = pgcapture.main_publication(prpubid)
         WHERE leaf.isleaf AND (pg_relation_size(leaf.relid) > 0 OR NOT pgcapture.is_new_table(leaf.relid::oid))
-        AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = inhrelid AND prpubid = p.oid);
+        AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = inhrelid AND pgcapture.main_publication(prpubid) = p.oid);
     END IF;
     IF NOT EXISTS (SELECT FROM pgcapture.ddl_patterns) THEN
         RETURN;
@@ -485,11 +500,13 @@ BEGIN
             PERFORM pgcapture.forget_table('file', id);
         END IF;
     ELSIF TG_TAG = 'ALTER PUBLICATION' THEN
-        -- Another transaction may be writing to a table that is not new.
+        -- Another transaction may be writing to a table that is not new. A table that comes from a spare lacks nothing.
         PERFORM pgcapture.report_stale(prrelid, pubname::text) FROM pg_event_trigger_ddl_commands()
         JOIN pg_publication_rel r ON classid = r.tableoid AND objid = r.oid
-        JOIN pg_publication p ON p.oid = prpubid JOIN pg_class c ON c.oid = prrelid
-        WHERE relhassubclass OR pg_relation_size(prrelid) > 0 OR NOT pgcapture.is_new_table(prrelid);
+        JOIN pg_publication p ON p.oid = pgcapture.main_publication(prpubid) JOIN pg_class c ON c.oid = prrelid
+        WHERE (relhassubclass OR pg_relation_size(prrelid) > 0 OR NOT pgcapture.is_new_table(prrelid))
+        AND NOT EXISTS (SELECT FROM pg_publication_rel other
+            WHERE other.prrelid = r.prrelid AND other.oid <> r.oid AND pgcapture.main_publication(other.prpubid) = p.oid);
         PERFORM pgcapture.check_operations(objid) FROM pg_event_trigger_ddl_commands()
         WHERE classid = 'pg_publication'::regclass AND objid IN (SELECT publication FROM pgcapture.ddl_patterns);
     ELSIF pgcapture.is_own_statement(stack) THEN

@@ -49,20 +49,18 @@ pub enum PublishedTables {
 
 impl PublishedTables {
     /// Returns a subquery that substitutes for `pg_publication_tables`.
-    pub(super) fn sql(&self, publication: &str) -> String {
-        let publication = quote_literal(publication);
+    pub(super) fn sql(&self) -> String {
         let kinds = match self {
             Self::Recorded => {
-                return format!(
-                    "(SELECT {publication}::name AS pubname, schema::name AS schemaname, \
-                     name::name AS tablename, omitted FROM pgcapture.source_catalog WHERE kind = 'table')"
-                );
+                return "(SELECT schema::name AS schemaname, name::name AS tablename, omitted \
+                        FROM pgcapture.source_catalog WHERE kind = 'table')"
+                    .to_owned();
             }
             Self::Matching { via_root: true, .. } => "relkind IN ('r', 'p') AND NOT relispartition",
             Self::Matching { .. } => "relkind = 'r'",
         };
         format!(
-            "(SELECT {publication}::name AS pubname, nspname AS schemaname, relname AS tablename \
+            "(SELECT nspname AS schemaname, relname AS tablename \
              FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace \
              WHERE {kinds} AND relpersistence = 'p' \
              AND nspname NOT IN ('pg_catalog', 'information_schema', 'pgcapture'))"

@@ -29,7 +29,7 @@ use super::{
 use crate::postgres::{
     PgError, Row,
     catalog::{PARTS, is_key},
-    quote_ident, quote_literal,
+    quote_ident,
     row_columns::{format_sql, read_column},
 };
 
@@ -65,7 +65,6 @@ struct UserType {
 /// Returns the statements that prepare [`queries`] in a new session. Planning them for each range
 /// would take longer than reading a small range.
 pub(super) fn preparation(version: u32, options: &ReplicaOptions) -> String {
-    let publication = quote_literal(&options.publication);
     let is_physical = options.applied.is_none();
     let (filter, listed) = if options.has_source_catalog() {
         ("NULL", "AND a.attname <> ALL (p.omitted)")
@@ -81,13 +80,12 @@ pub(super) fn preparation(version: u32, options: &ReplicaOptions) -> String {
     };
     let format = format_sql();
     // The relation that the publication lists: the heap or its partition root.
-    let published = options.published_sql();
+    let published = options.published_sql(version);
     let label = format!(
         "{published} p \
          JOIN pg_catalog.pg_namespace n ON n.nspname = p.schemaname \
          JOIN pg_catalog.pg_class c ON c.relname = p.tablename AND c.relnamespace = n.oid \
-         WHERE p.pubname = {publication} AND (c.oid = $1 \
-         OR c.oid IN (SELECT relid FROM pg_catalog.pg_partition_ancestors($1)))"
+         WHERE c.oid = $1 OR c.oid IN (SELECT relid FROM pg_catalog.pg_partition_ancestors($1))"
     );
     let is_key = is_key("p.relreplident");
     let then = options.layout_sql("c.relfilenode");

@@ -10,7 +10,7 @@ use pgcapture_engine::{
 };
 
 use super::applied::{AppliedLog, PublishedTables};
-use crate::postgres::Config;
+use crate::postgres::{Config, catalog::publication_tables, quote_literal};
 
 /// How long a range waits for a dump source to reach the required position. A streaming standby
 /// lags by milliseconds. One that lags more is better used for other work meanwhile.
@@ -56,10 +56,10 @@ pub struct ReplicaOptions {
 
 impl ReplicaOptions {
     /// Returns the SQL relation that lists the published tables.
-    pub(super) fn published_sql(&self) -> String {
+    pub(super) fn published_sql(&self, version: u32) -> String {
         match &self.applied {
-            Some(applied) => applied.published.sql(&self.publication),
-            None => "pg_catalog.pg_publication_tables".to_owned(),
+            Some(applied) => applied.published.sql(),
+            None => publication_tables(version, &quote_literal(&self.publication)),
         }
     }
 

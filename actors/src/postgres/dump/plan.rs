@@ -218,11 +218,10 @@ impl<'a> Catalog<'a> {
              CROSS JOIN LATERAL (SELECT l.oid AS oid WHERE l.relkind <> 'p' \
                UNION SELECT relid FROM pg_partition_tree(l.oid) WHERE isleaf) heap \
              JOIN pg_class h ON h.oid = heap.oid JOIN pg_namespace hn ON hn.oid = h.relnamespace \
-             WHERE p.pubname = $1::name ORDER BY 3, 4, 1, 2",
-            self.options.published_sql()
+             ORDER BY 3, 4, 1, 2",
+            self.options.published_sql(self.connection.server_version())
         );
-        let publication = &self.options.publication;
-        let rows = self.connection.query(&sql, &[publication]).await?;
+        let rows = self.connection.query(&sql, &[]).await?;
         let candidates = rows.iter().map(Candidate::read);
         let mut candidates = candidates.collect::<Result<Vec<_>, _>>()?;
         if let Some(applied) = &self.options.applied {

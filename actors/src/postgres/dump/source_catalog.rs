@@ -9,7 +9,10 @@
 use pgcapture_engine::tables::pattern::TablePattern;
 
 use crate::postgres::{
-    Config, Connection, PgError, Replication, Row, catalog::tables_fingerprint, quote_literal,
+    Config, Connection, PgError, Replication, Row,
+    apply::readers::grant_to_owner_sql,
+    catalog::{publication_tables, tables_fingerprint},
+    quote_literal,
 };
 
 /// A name for type `t` that is the same in both databases. Array type names are generated and can
@@ -76,8 +79,9 @@ impl SourceCatalog {
         };
         // One simple query runs as one transaction. Use the replica role, as an applier does, so
         // that no event trigger records it.
+        let grant = grant_to_owner_sql(&["source_catalog"]);
         let sql = format!(
-            "SET session_replication_role = replica; {TABLE}; DELETE FROM pgcapture.source_catalog; {insert}"
+            "SET session_replication_role = replica; {TABLE}; {grant}; DELETE FROM pgcapture.source_catalog; {insert}"
         );
         replica.batch_execute(&sql).await?;
         self.fingerprint = mark;
@@ -98,13 +102,14 @@ fn catalog_sql(version: u32) -> String {
         150_000..180_000 => "a.attgenerated <> '' OR a.attname <> ALL (p.attnames)",
         _ => "a.attname <> ALL (p.attnames)",
     };
+    let published = publication_tables(version, "$1::name");
     format!(
         "SELECT 'table' AS kind, p.schemaname::text AS schema, p.tablename::text AS name, c.oid, \
          ARRAY(SELECT a.attname FROM pg_attribute a \
            WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND ({is_omitted})) AS omitted \
-         FROM pg_publication_tables p JOIN pg_namespace n ON n.nspname = p.schemaname \
+         FROM {published} p JOIN pg_namespace n ON n.nspname = p.schemaname \
          JOIN pg_class c ON c.relname = p.tablename AND c.relnamespace = n.oid \
-         WHERE p.pubname = $1::name AND p.schemaname <> 'pgcapture' \
+         WHERE p.schemaname <> 'pgcapture' \
          UNION ALL SELECT 'type', n.nspname::text, {TYPE_NAME}, t.oid, '{{}}' FROM {USER_TYPES}"
     )
 }

@@ -7,7 +7,10 @@ use super::{
     fence::FENCED,
     privileges::missing_privileges,
 };
-use crate::postgres::{Parameter, PgError, catalog::STAND_IN_SUFFIX};
+use crate::postgres::{
+    Parameter, PgError,
+    catalog::{STAND_IN_SUFFIX, spare_members, with_spares},
+};
 
 /// The parameter that names the publication in the inventory queries.
 const PUBLICATION: &str = "$1::name";
@@ -38,11 +41,6 @@ const SERVER_SETTINGS: &str = "SELECT name, reset_val AS value FROM pg_settings 
      UNION SELECT 'default tablespace', spcname FROM pg_database JOIN pg_tablespace t ON t.oid = dattablespace \
      WHERE datname = current_database()";
 
-/// Matches a table in which an inherited column comes after a local column.
-const REORDERED: &str = "relkind = 'r' AND NOT relispartition AND (\
-     SELECT max(attnum) FILTER (WHERE attinhcount > 0) > min(attnum) FILTER (WHERE attinhcount = 0) \
-     FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped)";
-
 /// User mappings whose options the role cannot see, which `pg_dump` omits. The condition is copied
 /// from the `pg_user_mappings` view.
 const HIDDEN_MAPPINGS: &str = "SELECT format('for %I server %I', usename, m.srvname) AS name FROM pg_user_mappings m \
@@ -53,9 +51,10 @@ const HIDDEN_MAPPINGS: &str = "SELECT format('for %I server %I', usename, m.srvn
 /// Returns a query for the OIDs of the tables whose rows a publication sends, partitions included.
 /// `publication` is an SQL expression.
 fn published(publication: &str) -> String {
+    let in_spares = spare_members(publication);
     format!(
         "WITH published AS MATERIALIZED (SELECT relid FROM pg_publication p, \
-         pg_get_publication_tables(p.pubname::text) WHERE p.pubname = {publication}) \
+         pg_get_publication_tables(p.pubname::text) WHERE p.pubname = {publication} UNION {in_spares}) \
          SELECT relid FROM published UNION SELECT t.relid::oid FROM published p, pg_partition_tree(p.relid) t"
     )
 }
@@ -119,8 +118,9 @@ fn inventory_queries() -> Vec<(Topic, String)> {
          WHERE relkind = 'r' AND typnamespace = 'pg_catalog'::regnamespace AND typname ~ '^_?reg'"
     );
     let extensions = "SELECT extname AS name, extversion AS value FROM pg_extension";
+    let ours = with_spares(PUBLICATION);
     let replication = format!(
-        "SELECT format('publication %I', pubname) AS name FROM pg_publication WHERE pubname <> {PUBLICATION} \
+        "SELECT format('publication %I', pubname) AS name FROM pg_publication WHERE oid NOT IN ({ours}) \
          UNION SELECT format('subscription %I', subname) FROM pg_subscription \
          JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database()"
     );
@@ -133,7 +133,6 @@ fn inventory_queries() -> Vec<(Topic, String)> {
             relations("relkind = 'r' AND relpersistence = 'u'"),
         ),
         (Topic::Sequences, relations("relkind = 'S'")),
-        (Topic::Reordered, relations(REORDERED)),
         (Topic::OtherSlots, slots),
         (Topic::Unfenceable, UNFENCEABLE.to_owned()),
         (Topic::OidColumns, numbers),

@@ -45,8 +45,13 @@ impl Database {
     }
 
     /// Creates everything except the slot that is needed to capture the same data here. Returns the
-    /// publication's OID.
-    pub async fn publish(&mut self, publication: &str, capture: &Capture) -> Result<u32, PgError> {
+    /// publication's OID. With `allows_spares`, a new publication gets spares if DDL is captured.
+    pub async fn publish(
+        &mut self,
+        publication: &str,
+        capture: &Capture,
+        allows_spares: bool,
+    ) -> Result<u32, PgError> {
         let recorded = ddl::ddl_capture(&mut self.connection, publication).await?;
         if capture.has_ddl && recorded.recorder == DdlRecorder::Disabled {
             self.run_ddl(&ddl::install_with_source()).await?;
@@ -54,7 +59,15 @@ impl Database {
         let name = quote_ident(publication);
         let mut sql = String::new();
         if self.capture(publication).await?.statement != capture.statement {
-            sql = format!("DROP PUBLICATION IF EXISTS {name}; {};", capture.statement);
+            let spares = match allows_spares && capture.has_ddl {
+                true => catalog::create_spares_sql(&mut self.connection, publication).await?,
+                false => None,
+            };
+            let cleared = match spares {
+                Some(spares) => format!("DROP PUBLICATION IF EXISTS {name}; {spares}"),
+                None => catalog::drop_publication_sql(&mut self.connection, publication).await?,
+            };
+            sql = format!("{cleared}; {};", capture.statement);
         }
         // PostgreSQL 18 rejects UPDATE and DELETE if a replica identity has an unpublished
         // generated column. This also affects the applier, so change the setting in the same
@@ -75,9 +88,9 @@ impl Database {
         identity.publication.ok_or_else(missing)
     }
 
-    /// Drops a publication if it exists.
+    /// Drops a publication and its spares if they exist.
     pub async fn unpublish(&mut self, publication: &str) -> Result<(), PgError> {
-        let drop = format!("DROP PUBLICATION IF EXISTS {}", quote_ident(publication));
+        let drop = catalog::drop_publication_sql(&mut self.connection, publication).await?;
         self.run_ddl(&drop).await
     }
 }
@@ -104,8 +117,10 @@ fn publication_sql(version: u32, publication: &str) -> String {
          CASE WHEN pubdelete THEN 'delete' END, CASE WHEN pubtruncate THEN 'truncate' END), pubviaroot::text)) AS statement, \
          (to_jsonb(p)->>'pubgencols' = 's') IS TRUE AS has_generated \
          FROM pg_publication p, LATERAL (SELECT 'TABLE ' || string_agg(concat('ONLY ', prrelid::regclass, {filters}), \
-         ', ' ORDER BY prrelid::regclass::text COLLATE \"C\") FROM pg_publication_rel WHERE prpubid = p.oid) t (tables) \
+         ', ' ORDER BY prrelid::regclass::text COLLATE \"C\") FROM (SELECT DISTINCT ON (prrelid) * FROM pg_publication_rel \
+         WHERE prpubid IN ({}) ORDER BY prrelid, prpubid DESC) members) t (tables) \
          WHERE pubname = {}",
+        catalog::with_spares(&quote_literal(publication)),
         quote_literal(publication)
     )
 }

@@ -15,7 +15,11 @@ use pgcapture_engine::{
     tables::coverage::sql_name,
 };
 
-use crate::postgres::{PgError, Row, catalog::is_key, quote_ident};
+use crate::postgres::{
+    PgError, Row,
+    catalog::{is_key, publication_tables},
+    quote_ident,
+};
 
 /// First version with row filters and column lists.
 const FILTERS_SINCE: u32 = 150_000;
@@ -98,9 +102,9 @@ impl Table {
             true => "a.attgenerated <> 'v'",
             false => "a.attgenerated = ''",
         };
+        let published = publication_tables(version, "$1::name");
         format!(
-            "WITH p AS MATERIALIZED (SELECT * FROM pg_publication_tables \
-               WHERE pubname = $1::name AND schemaname <> 'pgcapture') \
+            "WITH p AS MATERIALIZED (SELECT * FROM {published} p WHERE schemaname <> 'pgcapture') \
              SELECT c.oid, p.schemaname, p.tablename, \
              greatest(c.relpages, 1) * current_setting('block_size')::int8 AS bytes, {filter} AS row_filter, \
              a.attname, (a.attgenerated = '' {listed}) IS TRUE AS is_compared, \

@@ -14,7 +14,10 @@ use pgcapture_engine::{
 };
 
 use super::error::WalError;
-use crate::postgres::{Connection, PgError, Row, catalog::current_slot};
+use crate::postgres::{
+    Connection, PgError, Row,
+    catalog::{current_slot, spares},
+};
 
 /// All relations are reloaded after a schema change. With more relations than this, decoding
 /// through the slot is cheaper.
@@ -177,7 +180,10 @@ async fn read_publication(
     let sql = format!(
         "SELECT prrelid AS oid, {writers}, {filters} FROM pg_publication_rel p WHERE prpubid = $2"
     );
-    let tables = read_members(control, &sql, slot, oid).await?;
+    let mut tables = read_members(control, &sql, slot, oid).await?;
+    for (table, member) in read_spare_members(control, name, slot).await? {
+        tables.entry(table).or_insert(member);
+    }
     Ok(Publication {
         writers: row.get("writers")?,
         is_for_all: row.get("puballtables")?,
@@ -188,6 +194,39 @@ async fn read_publication(
         schemas,
         has_no_removals: false,
     })
+}
+
+/// Returns the tables of a publication's spares, as if they were its own.
+async fn read_spare_members(
+    control: &mut Connection,
+    name: &str,
+    slot: &Slot,
+) -> Result<Vec<(u32, Member)>, WalError> {
+    let sql = format!(
+        "SELECT prrelid, {}, jsonb_strip_nulls(to_jsonb(r)) ?| '{{prattrs, prqual}}' \
+         OR to_jsonb(s) - '{{oid, pubname, pubowner}}'::text[] <> to_jsonb(p) - '{{oid, pubname, pubowner}}'::text[] AS differs \
+         FROM pg_publication p, pg_publication_rel r JOIN pg_publication s ON s.oid = prpubid \
+         WHERE p.pubname = $2::name AND s.oid IN (SELECT oid FROM {} spare)",
+        writers_column(&["r", "s"]),
+        spares("$2::name")
+    );
+    let mut members = Vec::new();
+    for row in control.query(&sql, &[&slot.catalog_xmin, &name]).await? {
+        if row.get("differs")? {
+            return Err(WalError::unsupported(
+                "a spare publication has other options than the publication",
+            ));
+        }
+        let writers = row.get("writers")?;
+        members.push((
+            row.get("prrelid")?,
+            Member {
+                writers,
+                ..Member::default()
+            },
+        ));
+    }
+    Ok(members)
 }
 
 /// Runs a query for the tables or schemas of the publication whose OID is bound to `$2`.

@@ -6,7 +6,7 @@ use pgcapture_engine::{decode::wal::digest::Digest, lsn::Lsn};
 use super::{error::WalError, facts, successor};
 use crate::postgres::{
     Config, Connection, PgError, Replication, SlotCopyError, advance_slot, catalog,
-    keep_slot_active, quote_ident, slot_copy::take_lock,
+    keep_slot_active, slot_copy::take_lock,
 };
 
 /// An advance frees only the WAL before the slot's previous position. An advance of at least this
@@ -133,12 +133,12 @@ impl HeldSlot {
     /// Returns a digest of pgoutput's messages from the slot's position to `upto`, the end of a
     /// record. Does not advance the slot.
     pub async fn peek(&mut self, publication: &str, upto: Lsn) -> Result<Digest, PgError> {
+        let names = catalog::publication_names("$3::name");
         let sql = format!(
             "SELECT data FROM pg_logical_slot_peek_binary_changes($1::name, $2, NULL, \
-             'proto_version', '1', 'binary', 'true', 'messages', 'true', 'publication_names', $3) \
+             'proto_version', '1', 'binary', 'true', 'messages', 'true', 'publication_names', {names}) \
              LIMIT {SAMPLE_MESSAGES_MAX}"
         );
-        let publication = quote_ident(publication);
         let messages: Vec<Vec<u8>> = self
             .connection
             .query_column(&sql, &[&self.slot, &upto, &publication])

@@ -1,13 +1,15 @@
 //! Runs the WAL reader's probes: pgoutput decodes one row on a temporary copy of the slot.
 
-use std::{ops::Range, time::Duration};
+use std::{ops::Range, sync::LazyLock, time::Duration};
 
 use pgcapture_engine::{decode::wal::Probe, lsn::Lsn};
 use tokio::time::Instant;
 
 use crate::postgres::{
-    Config, Connection, PgError, Replication, advance_slot, catalog::current_slot, quote_ident,
-    row::FromField, slot_copy::copy_prefix,
+    Config, Connection, PgError, Replication, advance_slot,
+    catalog::{current_slot, publication_names},
+    row::FromField,
+    slot_copy::copy_prefix,
 };
 
 /// A probe reads the WAL from the slot's restart LSN. Probes may take this long in each
@@ -16,9 +18,14 @@ const BUDGET: Duration = Duration::from_secs(10);
 const BUDGET_WINDOW: Duration = Duration::from_secs(30);
 
 /// The Relation and row messages in a range of WAL.
-const MESSAGES: &str = "pg_logical_slot_peek_binary_changes($1::name, $2, NULL, 'proto_version', '1', 'binary', 'true', \
-     'publication_names', $3) WITH ORDINALITY, chr(get_byte(data, 0)) kind \
-     WHERE lsn >= $4 AND lsn < $5 AND kind IN ('R', 'I', 'U', 'D')";
+static MESSAGES: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "pg_logical_slot_peek_binary_changes($1::name, $2, NULL, 'proto_version', '1', 'binary', 'true', \
+         'publication_names', {}) WITH ORDINALITY, chr(get_byte(data, 0)) kind \
+         WHERE lsn >= $4 AND lsn < $5 AND kind IN ('R', 'I', 'U', 'D')",
+        publication_names("$3::name")
+    )
+});
 
 #[derive(Debug)]
 pub(super) struct Prober {
@@ -44,7 +51,8 @@ impl Prober {
     /// Returns the Relation messages of a table or of a root and its partition, and the row's header.
     pub(super) async fn messages(&mut self, probe: &Probe) -> Option<Vec<Vec<u8>>> {
         let query = format!(
-            "SELECT CASE WHEN kind = 'R' THEN data ELSE substr(data, 1, 5) END FROM {MESSAGES} ORDER BY ordinality LIMIT 3"
+            "SELECT CASE WHEN kind = 'R' THEN data ELSE substr(data, 1, 5) END FROM {} ORDER BY ordinality LIMIT 3",
+            *MESSAGES
         );
         self.run(&query, &probe.commit, &probe.row).await
     }
@@ -52,7 +60,7 @@ impl Prober {
     /// Returns the start of the first published row that is not before the probe's row. If there is
     /// none, returns the start of the commit record.
     pub(super) async fn next_row(&mut self, probe: &Probe) -> Option<Lsn> {
-        let query = format!("SELECT coalesce(min(lsn), $5) FROM {MESSAGES}");
+        let query = format!("SELECT coalesce(min(lsn), $5) FROM {}", *MESSAGES);
         let rest = probe.row.start..probe.commit.start;
         self.run(&query, &probe.commit, &rest).await?.pop()
     }
@@ -101,11 +109,16 @@ impl Prober {
             );
             return Err(PgError::Protocol(what));
         }
-        let publication = quote_ident(&self.publication);
         let messages = connection
             .query_column(
                 query,
-                &[&copy, &commit.end, &publication, &rows.start, &rows.end],
+                &[
+                    &copy,
+                    &commit.end,
+                    &self.publication,
+                    &rows.start,
+                    &rows.end,
+                ],
             )
             .await?;
         connection

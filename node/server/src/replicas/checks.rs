@@ -4,7 +4,7 @@ use pgcapture_actors::{
     causes::with_causes,
     postgres::{
         Config, Connection, PgError, Replication,
-        catalog::{ServerInfo, server_info},
+        catalog::{ServerInfo, publication_tables, server_info},
         dump::applied_position,
     },
 };
@@ -190,11 +190,13 @@ async fn check_privileges(
     connection: &mut Connection,
     source: &Source,
 ) -> Result<(), PgError> {
-    let sql = "SELECT format('%I.%I', schemaname, tablename) AS name, \
-               has_schema_privilege(schemaname, 'USAGE') AND \
-               has_table_privilege(format('%I.%I', schemaname, tablename), 'SELECT') AS is_readable \
-               FROM pg_publication_tables WHERE pubname = $1::name ORDER BY 1";
-    let rows = connection.query(sql, &[&source.publication]).await?;
+    let published = publication_tables(connection.server_version(), "$1::name");
+    let sql = format!(
+        "SELECT format('%I.%I', schemaname, tablename) AS name, has_schema_privilege(schemaname, 'USAGE') AND \
+         has_table_privilege(format('%I.%I', schemaname, tablename), 'SELECT') AS is_readable \
+         FROM {published} p ORDER BY 1"
+    );
+    let rows = connection.query(&sql, &[&source.publication]).await?;
     let mut denied: Vec<String> = Vec::new();
     for row in &rows {
         if row.get::<Option<bool>>("is_readable")? != Some(true) {

@@ -254,6 +254,10 @@ impl Sources {
             }
         }
         let mut connection = Connection::connect(config, Replication::Off).await?;
+        if plan.publishes_new_tables {
+            self.plan_spares(&mut connection, &definition.publication, &mut plan)
+                .await?;
+        }
         let mark = self.slot_mark(&definition.slot, false).to_string();
         let comment = if plan.creates_slot {
             let open = catalog::long_transactions(&mut connection).await?;

@@ -60,6 +60,13 @@ impl Sources {
         match &found {
             None => {
                 let add: Vec<_> = coverage.addable().cloned().collect();
+                if ddl_capture(connection, &before.publication)
+                    .await?
+                    .is_current()
+                    && selection_of_slot(connection, &after.slot).await?.is_none()
+                {
+                    self.plan_spares(connection, name, plan).await?;
+                }
                 plan.sql.push(create_publication(name, &add));
                 let mark = self.slot_mark(&after.slot, false);
                 let mark = mark_slot_sql(name, &mark);
@@ -102,7 +109,8 @@ impl Sources {
             let old = quote_ident(&before.publication);
             let text =
                 format!("publication {old} was created for this source and is no longer needed");
-            let next = format!("once the source is following, run: DROP PUBLICATION {old};");
+            let drop = catalog::drop_publication_sql(connection, &before.publication).await?;
+            let next = format!("once the source is following, run: {drop};");
             let check = Check::with_code(CheckSeverity::Warning, &node::CONFLICT, text).next(next);
             plan.checks.push(check);
         }

@@ -22,6 +22,7 @@ use pgcapture_engine::{
     codes::source as codes,
     log::backend::LogBackend,
     slot::mark::SlotMark,
+    tables::spares::spare_names,
 };
 use tokio::time::timeout;
 
@@ -237,6 +238,14 @@ fn not_dropped(error: &SourceError, source: &Source) -> SourceError {
     if *owns_publication {
         left.push_str(&format!(" and publication {publication}"));
         drop.push_str(&format!(" DROP PUBLICATION {};", quote_ident(publication)));
+        let spares = spare_names(publication);
+        let spares: Vec<_> = spares.iter().map(|name| quote_ident(name)).collect();
+        if !spares.is_empty() {
+            drop.push_str(&format!(
+                " DROP PUBLICATION IF EXISTS {};",
+                spares.join(", ")
+            ));
+        }
     }
     let next = if error_code == &codes::DATABASE_MISSING {
         format!("the slots were dropped with the database; remove only the source: {keep}")

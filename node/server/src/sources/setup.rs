@@ -20,7 +20,6 @@ use pgcapture_actors::{
             DdlCapture, DdlRecorder, REMOVE, change_ddl_capture, ddl_capture, dry_run_ddl_capture,
             exposed_publication, install_with_source, publish_ddl, set_patterns_sql,
         },
-        quote_ident,
     },
 };
 use pgcapture_config::check::{Check, CheckSeverity};
@@ -61,6 +60,8 @@ pub struct SourcePlan {
     /// Whether the publication is `FOR ALL TABLES` after the plan has run. Set only with the Go
     /// version's defaults.
     pub publishes_all: bool,
+    /// Whether event triggers will add new tables to the publication that the plan creates.
+    pub publishes_new_tables: bool,
 }
 
 impl SourcePlan {
@@ -192,6 +193,7 @@ impl SourcePlan {
             let at = self.sql.len() - usize::from(self.creates_slot);
             self.sql
                 .insert(at, set_patterns_sql(&definition.publication, Some(&spec)));
+            self.publishes_new_tables = true;
         }
         Ok(())
     }
@@ -518,7 +520,9 @@ const UNIQUE_VIOLATION: &str = "23505";
 /// Returns whether a concurrent setup has created the publication. Cleaning up would then drop the
 /// objects of that setup.
 fn is_created_by_another(statement: &str, error: &PgError) -> bool {
-    statement.starts_with("CREATE PUBLICATION")
+    statement
+        .lines()
+        .any(|line| line.starts_with("CREATE PUBLICATION"))
         && (error.has_sqlstate(DUPLICATE_OBJECT) || error.has_sqlstate(UNIQUE_VIOLATION))
 }
 
@@ -561,7 +565,7 @@ pub(super) async fn drop_objects(
         drop_set(&mut connection, slot).await?;
     }
     if let Some(publication) = made.publication {
-        let sql = format!("DROP PUBLICATION IF EXISTS {}", quote_ident(publication));
+        let sql = catalog::drop_publication_sql(&mut connection, publication).await?;
         connection.batch_execute(&sql).await?;
     }
     if made.ddl_capture

@@ -205,7 +205,10 @@ impl Run {
             source, replica, ..
         } = &*pair;
         to.drop_slot(&source.slot).await?;
-        let publication = to.publish(&source.publication, capture).await?;
+        let allows_spares = source.owns_publication && self.upgrades.sources.reads_spares();
+        let publication = to
+            .publish(&source.publication, capture, allows_spares)
+            .await?;
         let spec = TableSpec::new(&source.tables, &source.exclude);
         let spec = source.owns_publication.then_some(&spec);
         hand_over_ddl_capture(
