@@ -57,7 +57,7 @@ pub use self::{
     hub::{OtherNodes, ReaderNode},
     plan::{DumpRequest, ScheduledRange, TableRequest},
     postgres_reader::{PostgresReader, ReplicaConfigs},
-    read_ahead::send_rows,
+    read_ahead::{RangeMemory, send_rows},
     reader::{
         OpenedRows, RangeSpec, ReadTarget, ResolvedTable, ResolvedTables, RowReader, RowSource,
     },

@@ -24,6 +24,8 @@ pub mod format_gate;
 
 pub mod gate;
 
+pub mod paced;
+
 pub mod reach;
 
 pub mod transfer;

@@ -11,11 +11,15 @@
 
 mod budget;
 mod eviction;
+mod large_rows;
 
 pub use pgcapture_engine::memory::MemoryLimit;
 
-pub use self::budget::{MemoryBudget, Reservation};
 pub(crate) use self::{
     budget::{BudgetId, CacheShare, WRITE_UNIT_BYTES, attach},
     eviction::Evictable,
+};
+pub use self::{
+    budget::{MemoryBudget, Reservation},
+    large_rows::{ConversionPermit, RangeQuota},
 };

@@ -16,6 +16,9 @@ pub const STALL_MAX: Duration = Duration::from_secs(80);
 /// Shorter waits for memory are ordinary back-pressure, and cause no evictions.
 pub const WAIT_TOLERATED: Duration = Duration::from_secs(1);
 
+/// Smaller batches would save little memory, and cost a request or a file each.
+const SINK_BATCH_BYTES_MIN: usize = 256 << 10;
+
 /// A node's memory limit in bytes, and the limits that derive from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryLimit(pub usize);
@@ -65,10 +68,25 @@ impl MemoryLimit {
         self.0 / 4
     }
 
-    /// Bytes in one batch of a sink. A sink needs up to eight times as much to convert a batch.
+    /// Bytes in one batch of a sink, if the node runs `sinks` of them. A sink needs up to eight
+    /// times as much to convert a batch.
     #[must_use]
-    pub const fn sink_batch(self) -> usize {
-        self.0 / 32
+    pub fn sink_batch(self, sinks: usize) -> usize {
+        (self.0 / 16 / sinks.max(2)).max(SINK_BATCH_BYTES_MIN)
+    }
+
+    /// Total bytes of the large rows that sinks and logical replicas convert at once. Dump ranges
+    /// may read as much again. Both need several copies of each row.
+    #[must_use]
+    pub const fn large_rows(self) -> usize {
+        self.0 / 8
+    }
+
+    /// Returns whether a dump range may read rows of `bytes`, if the largest rows of the other
+    /// ranges add up to `others`. A single range may read rows of any size.
+    #[must_use]
+    pub const fn admits_dump_rows(self, others: usize, bytes: usize) -> bool {
+        others == 0 || others.saturating_add(bytes) <= self.large_rows()
     }
 
     /// The number of consumers that another node or a Pulsar broker may send change log entries to
@@ -92,6 +110,7 @@ impl MemoryLimit {
     }
 
     /// Dump ranges and Pulsar readers read ahead only while their batches are at most this large.
+    /// Larger batches count against [`Self::large_rows`].
     #[must_use]
     pub const fn large_batch(self) -> usize {
         self.0 / 128
@@ -202,6 +221,15 @@ mod tests {
         assert!(!admits(100, 100, 51));
         assert!(admits(500, 1, 1_000));
         assert!(!admits(1_000, 1_000, 1));
+    }
+
+    #[test]
+    fn sinks_and_dump_ranges_divide_their_shares() {
+        let batches = [0, 2, 10, 1_000].map(|sinks| LIMIT.sink_batch(sinks));
+        assert_eq!(batches, [10 * MIB, 10 * MIB, 2 * MIB, MIB / 4]);
+        assert!(LIMIT.admits_dump_rows(0, 1_000 * MIB));
+        assert!(LIMIT.admits_dump_rows(30 * MIB, 10 * MIB));
+        assert!(!LIMIT.admits_dump_rows(30 * MIB, 11 * MIB));
     }
 
     #[test]

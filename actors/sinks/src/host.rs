@@ -33,7 +33,8 @@ pub trait Host: Access {
         window: Capacity,
     ) -> Result<Box<dyn Subscription>, SinkError>;
 
-    /// Returns the most bytes that the node's memory limit allows in one batch.
+    /// Returns the most bytes that the node's memory limit allows in one batch. It falls when the
+    /// node starts further sinks.
     fn batch_bytes_max(&self) -> usize {
         usize::MAX
     }
@@ -62,6 +63,12 @@ pub trait Host: Access {
 pub trait Subscription: Send {
     /// Waits for the next gRPC frames of `CaptureMessage`. Cancellation-safe.
     async fn next(&mut self) -> Result<Bytes, SinkError>;
+
+    /// Returns the memory permit for the frames that [`Self::next`] has just returned, if they needed
+    /// one. Drop it once their rows are written.
+    fn take_permit(&mut self) -> Option<Box<dyn Send>> {
+        None
+    }
 
     async fn ack(&mut self, ack: Ack) -> Result<(), SinkError>;
 

@@ -27,7 +27,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     DumpError, OpenedRange, OpenedRows, ROW_BATCHES_WAITING_MAX, RangeSpec, ReadTarget, RowBatch,
-    RowEvent, RowReader, RowSource, hub::unavailable, read_ahead::send_rows,
+    RowEvent, RowReader, RowSource,
+    hub::unavailable,
+    read_ahead::{RangeMemory, send_rows},
 };
 use crate::{
     memory::MemoryBudget,
@@ -43,7 +45,7 @@ pub(super) type OpenResponder = oneshot::Sender<Result<OpenedRange, DumpError>>;
 
 struct Dumper {
     session: mpsc::Sender<RowEvent>,
-    memory: MemoryBudget,
+    memory: RangeMemory,
     pace: RowPace,
     started: Instant,
     rows_read: Counter,
@@ -53,7 +55,7 @@ struct Dumper {
 impl Dumper {
     fn new(
         session: mpsc::Sender<RowEvent>,
-        memory: MemoryBudget,
+        memory: RangeMemory,
         order: &RangeSpec,
         replica: &str,
     ) -> Self {
@@ -152,6 +154,7 @@ async fn feed(mut source: Box<dyn RowSource>, dumper: &Addr<Dumper>) -> bool {
             }
             Ok(None) => return true,
             Err(error) => {
+                drop(source);
                 if dumper.send(ReadFailed(error)).await.is_err() {
                     tracing::debug!("the dumper had already stopped when its read failed");
                 }
@@ -205,7 +208,7 @@ impl ReadTask {
             opened = reader.open(&target, &order) => opened,
         };
         let (rows_tx, rows) = mpsc::channel(ROW_BATCHES_WAITING_MAX);
-        let source = match opened {
+        let mut source = match opened {
             Ok(OpenedRows { at, rows: source }) => {
                 if response.send(Ok(OpenedRange { at, rows })).is_err() {
                     return;
@@ -218,6 +221,8 @@ impl ReadTask {
                 return;
             }
         };
+        let memory = RangeMemory::new(memory);
+        source.limit_rows(memory.quota.clone());
         let (addr, mailbox) = mailbox(MAILBOX_CAPACITY);
         let dumper = Dumper::new(rows_tx.clone(), memory, &order, &target.replica.name);
         let dumper = TaskActor::start(dumper);

@@ -20,9 +20,14 @@ use super::{
     DumpError, OpenedRows, RangeRetryPolicy, RangeSpec, ReadTarget, ResolvedTable, ResolvedTables,
     RowBatch, RowReader, RowSource,
 };
-use crate::postgres::{
-    Config,
-    dump::{self as postgres, AppliedLog, RangeReader, RangeRequest, ReadLimits, ReplicaOptions},
+use crate::{
+    memory::RangeQuota,
+    postgres::{
+        Config,
+        dump::{
+            self as postgres, AppliedLog, RangeReader, RangeRequest, ReadLimits, ReplicaOptions,
+        },
+    },
 };
 
 /// Resolves the connection settings of a dump source, including the secret that its definition
@@ -219,6 +224,10 @@ pub(super) struct Rows(pub(super) RangeReader);
 
 #[async_trait]
 impl RowSource for Rows {
+    fn limit_rows(&mut self, quota: RangeQuota) {
+        self.0.limit_rows(quota);
+    }
+
     async fn next(&mut self) -> Result<Option<RowBatch>, DumpError> {
         Ok(self.0.next().await?)
     }

@@ -1,26 +1,53 @@
 //! Bounds the rows of a dump range that wait for their session.
 
+use pgcapture_engine::codes;
 use tokio::sync::mpsc;
 
-use super::{RowBatch, RowEvent};
-use crate::memory::MemoryBudget;
+use super::{DumpError, RangeRetryPolicy, RowBatch, RowEvent};
+use crate::memory::{MemoryBudget, RangeQuota, attach};
+
+/// The memory of one range on one node.
+#[derive(Clone, Debug)]
+pub struct RangeMemory {
+    budget: MemoryBudget,
+    pub(super) quota: RangeQuota,
+}
+
+impl RangeMemory {
+    #[must_use]
+    pub fn new(budget: MemoryBudget) -> Self {
+        let quota = budget.large_rows().range_quota();
+        Self { budget, quota }
+    }
+}
 
 /// Counts `batch` against `memory` and queues it for the session. Returns when the next batch may be
-/// read, or with `false` if the session no longer receives rows.
+/// read, or with `false` if the session no longer receives rows or the range has failed.
 ///
 /// If the batch is large or memory is short, that is only once the session has taken it. A range
 /// never waits for the budget itself: its session holds back the last row until the next arrives.
 pub async fn send_rows(
     session: &mpsc::Sender<RowEvent>,
     mut batch: RowBatch,
-    memory: &MemoryBudget,
+    memory: &RangeMemory,
 ) -> bool {
-    let is_large = batch.bytes.len() > memory.limit().large_batch();
-    batch.bytes = memory.track(batch.bytes);
+    let (RangeMemory { budget, quota }, bytes) = (memory, batch.bytes.len());
+    if !quota.admit(bytes) {
+        drop(batch);
+        let error = DumpError {
+            error_code: &codes::dump::NO_MEMORY,
+            message: format!("no memory is free for a row of {bytes} bytes"),
+            retry_policy: RangeRetryPolicy::OtherNode,
+        };
+        // A session that has left does not need the error.
+        drop(session.send(RowEvent::Failed(error)).await);
+        return false;
+    }
+    batch.bytes = attach(batch.bytes, (budget.charge(bytes), quota.clone()));
     if session.send(RowEvent::Rows(batch)).await.is_err() {
         return false;
     }
-    if is_large || memory.is_exhausted() {
+    if bytes > budget.limit().large_batch() || budget.is_exhausted() {
         return session.reserve_many(session.max_capacity()).await.is_ok();
     }
     true

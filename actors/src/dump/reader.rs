@@ -14,7 +14,7 @@ use pgcapture_engine::{
 };
 
 use super::{DumpError, RowBatch};
-use crate::postgres::dump::Sharing;
+use crate::{memory::RangeQuota, postgres::dump::Sharing};
 
 /// Reads rows and catalogs from dump sources.
 #[async_trait]
@@ -109,6 +109,9 @@ pub struct OpenedRows {
 /// A stream of row batches.
 #[async_trait]
 pub trait RowSource: Debug + Send {
+    /// Makes the source fail before it receives a row that `quota` does not admit.
+    fn limit_rows(&mut self, _quota: RangeQuota) {}
+
     /// Returns the next batch. Returns `None` once the server has returned the last row and
     /// confirmed that the table was not rewritten.
     ///

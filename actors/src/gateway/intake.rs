@@ -175,7 +175,8 @@ impl Intake {
             self.pause_until = Some(now + LAG_POLL_INTERVAL);
             return;
         }
-        if self.hub.limits.memory.is_exhausted() {
+        let memory = &self.hub.limits.memory;
+        if memory.is_exhausted() || !memory.large_rows().has_room_for_range() {
             self.pause_until = Some(now + MEMORY_POLL_INTERVAL);
             return;
         }

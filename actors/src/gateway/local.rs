@@ -24,6 +24,7 @@ use super::{
     transport::{self, Deliveries, RequestSource, Session, SessionRequest},
     writer::Chunk,
 };
+use crate::memory::ConversionPermit;
 
 /// Maximum number of queued requests. Each carries the acknowledgements of a whole batch.
 const REQUESTS_WAITING_MAX: usize = 4;
@@ -85,6 +86,11 @@ impl LocalSession {
     pub async fn next_frames(&mut self) -> Result<Option<Bytes>, CaptureError> {
         let chunk = self.deliveries.next().await.transpose()?;
         Ok(chunk.map(|chunk| chunk.bytes))
+    }
+
+    /// Returns the permit for the last messages, if they are large. Keep it until they are written.
+    pub fn take_permit(&mut self) -> Option<ConversionPermit> {
+        self.deliveries.take_permit()
     }
 
     /// Sends one acknowledgement of any kind.

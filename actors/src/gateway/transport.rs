@@ -19,6 +19,7 @@ use super::{
     error::{CaptureError, RequestError},
     writer::{Chunk, Frames},
 };
+use crate::memory::ConversionPermit;
 
 /// Maximum number of chunks queued between a session and its transport. One is sent while the next
 /// is built. A consumer that does not read has at most this many queued.
@@ -66,6 +67,12 @@ pub struct Deliveries {
     /// block it.
     end: oneshot::Receiver<Result<(), CaptureError>>,
     is_ended: bool,
+}
+
+impl Deliveries {
+    pub(super) fn take_permit(&self) -> Option<ConversionPermit> {
+        self.outbox.take_permit()
+    }
 }
 
 impl Stream for Deliveries {

@@ -18,7 +18,10 @@ use tokio::{
     time::Instant,
 };
 
-use super::eviction::{Evictable, Evictor};
+use super::{
+    eviction::{Evictable, Evictor},
+    large_rows::LargeRows,
+};
 
 /// Bytes per permit of a write queue.
 pub(crate) const WRITE_UNIT_BYTES: usize = 1_024;
@@ -45,6 +48,7 @@ struct Inner {
     cache_count: AtomicUsize,
     streaming_readers: Arc<Semaphore>,
     searches: Semaphore,
+    large_rows: Arc<LargeRows>,
     evictor: Evictor,
 }
 
@@ -79,6 +83,7 @@ impl MemoryBudget {
             cache_count: AtomicUsize::new(0),
             streaming_readers: Arc::new(Semaphore::new(readers)),
             searches: Semaphore::new(readers.max(1)),
+            large_rows: Arc::new(LargeRows::new(limit)),
             evictor: Evictor::default(),
         }))
     }
@@ -190,6 +195,10 @@ impl MemoryBudget {
         // Its change log is unavailable, which must not hold up the searches of other ones.
         drop(permit);
         search.await
+    }
+
+    pub(crate) fn large_rows(&self) -> &Arc<LargeRows> {
+        &self.0.large_rows
     }
 
     pub(crate) fn cache_share(&self) -> CacheShare {

@@ -34,6 +34,7 @@ use pgcapture_proto::peer::v1::{
 use tokio::sync::watch;
 use tonic::Streaming;
 
+pub(crate) use self::fetching::Fetches;
 use self::{
     fetching::{Fetcher, FetchingReader},
     peer::Peer,
@@ -69,6 +70,16 @@ impl RemoteLog {
         channel: PeerChannel,
         node: &str,
         name: LogName,
+    ) -> Result<Arc<Self>, LogError> {
+        Self::connect_with(channel, node, name, Arc::default()).await
+    }
+
+    /// Like [`Self::connect`], with fetches that other connections to the same change log share.
+    pub(crate) async fn connect_with(
+        channel: PeerChannel,
+        node: &str,
+        name: LogName,
+        fetches: Arc<Fetches>,
     ) -> Result<Arc<Self>, LogError> {
         let client = PeerLogClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let peer = Peer {
@@ -108,7 +119,7 @@ impl RemoteLog {
             ended_sender.send_replace(Some(error.to_string()));
         });
         Ok(Arc::new(Self {
-            fetcher: Fetcher::new(peer.clone(), tail.clone()),
+            fetcher: Fetcher::new(peer.clone(), tail.clone(), fetches),
             peer,
             tail,
             health,

@@ -20,6 +20,7 @@ use pgcapture_actors::{
         ChangeLog,
         routed::{RouteState, RoutedLog, Site},
     },
+    memory::MemoryBudget,
     supervise::{TaskKind, spawn},
 };
 use pgcapture_engine::{
@@ -80,10 +81,17 @@ impl Routes {
         let holders = SourceHolders {
             context: Arc::clone(&self.context),
             source: source.to_owned(),
+            fetches: Mutex::default(),
         };
         let log = RoutedLog::start(source, locations, tracker_task, Some(Arc::new(holders)));
         logs.insert(source.to_owned(), Arc::downgrade(&log));
         log
+    }
+
+    /// Returns this node's memory budget.
+    #[must_use]
+    pub fn memory(&self) -> &MemoryBudget {
+        self.context.logs.memory()
     }
 
     /// Returns the registry of this node's own change logs.
@@ -208,7 +216,7 @@ impl RouteTracker {
                 held: false,
             };
             let connected = tokio::select! {
-                connected = connect(&known.peers, node, address, name) => connected,
+                connected = connect(&known.peers, node, address, name, Arc::default()) => connected,
                 is_running = self.route_changed(route) => return is_running,
             };
             let reason = match connected {

@@ -29,6 +29,8 @@ const BULK_ROWS_MIN: usize = 3;
 const ROW_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of prepared statements that a session keeps.
 const STATEMENTS_MAX: u32 = 2_000;
+/// A buffer that a large row has grown is reduced to this size after use.
+pub const RETAINED_BYTES_MAX: usize = 2 << 20;
 
 /// Receives statements in execution order.
 pub trait StatementSink {
@@ -151,6 +153,7 @@ impl Planner {
             self.scratch.fill(plan, change);
             let Scratch { texts, values, .. } = &self.scratch;
             out.run(&plan.one, texts, values, 1);
+            self.scratch.shrink();
         }
         Ok(())
     }
@@ -215,6 +218,7 @@ impl Planner {
             known.first_open_group = 0;
             known.rows.clear();
         }
+        self.scratch.shrink();
         self.is_ordered = false;
         self.bytes = 0;
     }
@@ -431,6 +435,11 @@ fn value_bytes(rest: &[u8]) -> usize {
 }
 
 impl Scratch {
+    fn shrink(&mut self) {
+        self.values.clear();
+        self.values.shrink_to(RETAINED_BYTES_MAX);
+    }
+
     /// Encodes the parameters and the key of a change.
     fn fill(&mut self, plan: &Plan, change: &Change<'_>) {
         self.values.clear();

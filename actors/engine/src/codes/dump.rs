@@ -145,6 +145,14 @@ pub const READER_UNAVAILABLE: ErrorCode = ErrorCode {
     next: "no action is needed, the dump continues; to see which node is down, run: pgcapture cluster status",
 };
 
+pub const NO_MEMORY: ErrorCode = ErrorCode {
+    code: "PGC-E41",
+    title: "a range waits for memory for its large rows",
+    text: "Other ranges on the same node are reading rows that fill an eighth of limits.memory. This range \
+           is read again when they have ended. No row is lost.",
+    next: "no action is needed, the dump continues; to read more such ranges at once, raise limits.memory",
+};
+
 pub const UPDATES_FILTERED: ErrorCode = ErrorCode {
     code: "PGC-E19",
     title: "the consumer filters out updates, which a dump of this table needs",
@@ -175,4 +183,5 @@ pub const ALL: &[&ErrorCode] = &[
     &PAGES_MOVED,
     &READER_UNAVAILABLE,
     &UPDATES_FILTERED,
+    &NO_MEMORY,
 ];

@@ -58,6 +58,9 @@ const DUMP_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// Logical messages with this prefix are pgcapture's own.
 const OWN_PREFIX: &str = "pgcapture.";
 
+/// Ends the reason of a request whose gap still halts the source.
+pub const UNACCEPTED_GAP: &str = "accept it on the source before a resync";
+
 /// What the sink does next, in the order of the fields.
 #[derive(Debug, Default)]
 pub struct Work {
@@ -167,6 +170,12 @@ impl Collector {
     /// Adds the user-defined types of the source's catalog.
     pub fn add_types(&mut self, layouts: Vec<TypeLayout>) {
         self.tables.add_types(layouts);
+    }
+
+    /// Lowers the size at which a batch is full.
+    pub fn limit_batch_bytes(&mut self, bytes_max: usize) {
+        let batching = &mut self.options.batching;
+        batching.bytes = batching.bytes.min(bytes_max);
     }
 
     /// Returns whether the caller should read more messages.
@@ -428,7 +437,7 @@ impl Collector {
         if to == Lsn::ZERO {
             self.open.work.requests.push(Request {
                 table: None,
-                reason: format!("{reason}; accept it on the source before a resync"),
+                reason: format!("{reason}; {UNACCEPTED_GAP}"),
                 after: at,
                 is_approved: false,
             });

@@ -44,6 +44,8 @@ pub(super) async fn read(
     let mut is_writing = false;
     // The messages that have arrived, and wait for the gate.
     let mut held: Option<Delivery> = None;
+    // The memory permits of the large rows that are being collected, and being written.
+    let (mut collected_permits, mut written_permits) = (Vec::new(), Vec::new());
     loop {
         let can_read = collector.has_room() && held.is_none();
         // Messages that have already arrived join the batch, even if it is due.
@@ -58,6 +60,7 @@ pub(super) async fn read(
             if !is_writing && let Some(work) = collector.take(started.elapsed())? {
                 writer.send(work).await.map_err(|_| stopped())?;
                 is_writing = true;
+                written_permits.append(&mut collected_permits);
             }
             let due = collector.due().filter(|_| !is_writing);
             tokio::select! {
@@ -66,6 +69,7 @@ pub(super) async fn read(
                 }
                 ack = acks.recv() => {
                     is_writing = false;
+                    written_permits.clear();
                     if let Some(ack) = ack.ok_or_else(stopped)? {
                         subscription.ack(ack).await?;
                     }
@@ -75,6 +79,7 @@ pub(super) async fn read(
             }
         }
         if let Some(bytes) = arrived.transpose()? {
+            collected_permits.extend(subscription.take_permit());
             let malformed =
                 |error: MalformedBatch| SinkError::new(&sink::NO_STREAM, error.to_string());
             let delivery = frames::parse(&bytes).map_err(malformed)?;
@@ -89,6 +94,7 @@ pub(super) async fn read(
         held = gate
             .borrow_and_update()
             .and_then(|limit| delivery.split_off(limit));
+        collector.limit_batch_bytes(host.batch_bytes_max());
         collector.push(&delivery, started.elapsed());
         for range in collector.take_rejected_ranges() {
             subscription.requeue(range, OUTDATED_RANGE).await?;

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::{Buf as _, Bytes};
-use futures_util::task::AtomicWaker;
+use futures_util::{FutureExt as _, task::AtomicWaker};
 use tokio::{sync::mpsc, time::Instant};
 
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
         error::CaptureError,
         writer::{Chunk, Frames},
     },
-    memory::{Evictable, MemoryBudget},
+    memory::{ConversionPermit, Evictable, MemoryBudget},
 };
 
 /// Returns whether the session holds rows outside its outbox that wait for the consumer.
@@ -40,6 +40,10 @@ struct State {
     queue: Option<mpsc::Receiver<Frames>>,
     /// The frames of which the transport has taken a part.
     started: Option<Frames>,
+    /// The permit that a consumer inside the node waits for, before it gets a copy of `started`.
+    permit: Option<ConversionPermit>,
+    /// The permit for the last large chunk, until the consumer takes it.
+    granted: Option<ConversionPermit>,
     last_progress: Instant,
 }
 
@@ -61,6 +65,8 @@ impl Outbox {
             state: Mutex::new(State {
                 queue: Some(queue),
                 started: None,
+                permit: None,
+                granted: None,
                 last_progress: Instant::now(),
             }),
             transport: AtomicWaker::new(),
@@ -110,7 +116,21 @@ impl Outbox {
         };
         let bytes = match frames.slice_bytes {
             None => frames.pieces.pop_front().unwrap_or_default(),
-            Some(_) if self.is_local => self.copy(&mut frames, usize::MAX),
+            Some(_) if self.is_local => {
+                let mut permit = state.permit.take().or_else(|| {
+                    let large_rows = self.session.get()?.memory.large_rows();
+                    large_rows.conversion_permit(frames.len())
+                });
+                if permit
+                    .as_mut()
+                    .is_some_and(|it| it.poll_unpin(cx).is_pending())
+                {
+                    (state.started, state.permit) = (Some(frames), permit);
+                    return Poll::Pending;
+                }
+                state.granted = permit;
+                self.copy(&mut frames, usize::MAX)
+            }
             Some(slice_bytes) => self.copy(&mut frames, slice_bytes),
         };
         let is_complete = frames.pieces.is_empty();
@@ -123,10 +143,14 @@ impl Outbox {
         })))
     }
 
+    pub(super) fn take_permit(&self) -> Option<ConversionPermit> {
+        self.lock().granted.take()
+    }
+
     /// Drops all frames. The session then ends as if its consumer had left.
     pub(super) fn close(&self) {
         let mut state = self.lock();
-        (state.queue, state.started) = (None, None);
+        (state.queue, state.started, state.permit) = (None, None, None);
     }
 
     /// Removes up to `bytes_max` from the front of `frames`, and returns a copy.

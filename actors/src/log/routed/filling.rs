@@ -14,6 +14,8 @@
 //!
 //! - A dropped call loses nothing, because the pending search and the entries already read are
 //!   stored in the reader.
+//! - While it reads a missing range, the reader holds none of the owner's entries. It may then wait
+//!   for memory without a deadlock.
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
@@ -28,7 +30,10 @@ use pgcapture_engine::{
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::reader::RoutedReader;
-use crate::log::{ChangeLog, LogError, LogReader, Start};
+use crate::{
+    log::{ChangeLog, LogError, LogReader, Start},
+    memory::MemoryBudget,
+};
 
 /// How long a reader waits for an unreachable node before reporting it. A restart takes less time.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -72,7 +77,7 @@ pub(super) struct FillingReader {
     /// The last entry that was returned or deliberately skipped, or the entry after which reading
     /// started.
     position: Option<Checkpoint>,
-    /// The owner's entries from the missing range onwards, held until that range has been read.
+    /// The owner's entries from the missing range onwards, held until the reader reaches it.
     waiting: Option<Batch>,
     fill: Option<RangeFill>,
     /// The gap entry that will be returned, because no node has the changes that it replaces.
@@ -140,12 +145,13 @@ async fn search_nodes(
     holders: Arc<dyn Holders>,
     after: Checkpoint,
     missing_range: MissingRange,
+    memory: Option<MemoryBudget>,
 ) -> Result<SearchResult, LogError> {
     let mut unavailable = None;
     for NodeLog { node, log } in holders.logs().await {
         let own = holders.first_missing_range(Some(node), after, missing_range.until);
         let found = match log {
-            Ok(log) => open(log, own, after, &missing_range).await,
+            Ok(log) => open(log, own, after, &missing_range, memory.as_ref()).await,
             Err(error) => Err(error),
         };
         match found {
@@ -166,8 +172,15 @@ async fn open(
     own: Option<MissingRange>,
     after: Checkpoint,
     missing_range: &MissingRange,
+    memory: Option<&MemoryBudget>,
 ) -> Result<SearchResult, LogError> {
-    let reader = log.open_reader(Start::After(after)).await?;
+    let reader = match memory {
+        Some(memory) => {
+            log.open_throttled_reader(Start::After(after), memory)
+                .await?
+        }
+        None => log.open_reader(Start::After(after)).await?,
+    };
     let mut stretch = RangePart {
         log,
         reader,
@@ -234,6 +247,8 @@ impl FillingReader {
                 self.pass(&missing_range)?;
                 return Ok(None);
             }
+            self.waiting = None;
+            self.owner.restart_after(after);
             self.fill = Some(self.start_fill(missing_range));
             return Ok(None);
         }
@@ -252,6 +267,7 @@ impl FillingReader {
             Arc::clone(&self.holders),
             after,
             missing_range.clone(),
+            self.owner.memory().cloned(),
         )))
     }
 
@@ -312,10 +328,12 @@ impl FillingReader {
                 Some(SearchResult::Complete) => {
                     self.fill = None;
                     self.pass(&missing_range)?;
+                    self.owner.restart_after(missing_range.until);
                 }
                 Some(SearchResult::NotFound) if missing_range.reason.is_some() => {
                     self.fill = None;
                     self.lost = Some(missing_range.until);
+                    self.owner.restart_after(self.position.unwrap_or_default());
                 }
                 Some(SearchResult::NotFound) => {
                     self.fill = Some(self.start_fill(missing_range.clone()));

@@ -171,6 +171,17 @@ impl RoutedReader {
         Ok(())
     }
 
+    /// Frees the entries that were read ahead. The next read starts after `position`.
+    pub(super) fn restart_after(&mut self, position: Checkpoint) {
+        self.follow = Follow::new(Some(position));
+        self.from_earliest = false;
+        self.inner = Inner::Closed;
+    }
+
+    pub(super) const fn memory(&self) -> Option<&MemoryBudget> {
+        self.memory.as_ref()
+    }
+
     fn on_moved(&mut self) {
         self.follow.moved();
         self.from_earliest = false;

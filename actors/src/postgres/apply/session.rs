@@ -14,7 +14,12 @@ use std::{convert::Infallible, mem, pin::pin};
 
 use fallible_iterator::FallibleIterator as _;
 use pgcapture_engine::{
-    apply::{conflict::Conflict, muting::Muting, planner::StatementSink, table::Table},
+    apply::{
+        conflict::Conflict,
+        muting::Muting,
+        planner::{RETAINED_BYTES_MAX, StatementSink},
+        table::Table,
+    },
     codes::apply as codes,
     dump::TableName,
     lsn::Lsn,
@@ -278,6 +283,7 @@ impl Session {
             }
         }
         bytes.clear();
+        bytes.shrink_to(RETAINED_BYTES_MAX);
         self.outbox.bytes = bytes;
         Ok(())
     }

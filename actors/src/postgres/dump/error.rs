@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pgcapture_engine::{
-    codes::{ErrorCode, existing_rows as codes, source as source_codes},
+    codes::{ErrorCode, dump as dump_codes, existing_rows as codes, source as source_codes},
     dump::TableName,
     lsn::Lsn,
 };
@@ -143,6 +143,8 @@ pub enum ReadError {
     },
     #[error("a row of table {table} cannot be delivered: {message}")]
     RowUnreadable { table: TableName, message: String },
+    #[error("no memory is free for a row of {bytes} bytes")]
+    NoMemory { bytes: usize },
     /// Any other server error.
     #[error("table {table} cannot be read")]
     Rejected {
@@ -176,6 +178,7 @@ impl ReadError {
             Self::Cancelled { .. } => &codes::READ_CANCELLED,
             Self::ConnectionLost { .. } => &codes::REPLICA_LOST,
             Self::RowUnreadable { .. } => &codes::ROW_UNREADABLE,
+            Self::NoMemory { .. } => &dump_codes::NO_MEMORY,
             Self::Rejected { .. } => &codes::READ_REFUSED,
         }
     }
@@ -197,6 +200,7 @@ impl ReadError {
             | Self::NoSlot { .. }
             | Self::Cancelled { .. }
             | Self::ConnectionLost { .. } => RangeRetryPolicy::Retry,
+            Self::NoMemory { .. } => RangeRetryPolicy::OtherNode,
             Self::Rewritten { .. } | Self::Changed { .. } => RangeRetryPolicy::Replan,
             Self::Missing { .. }
             | Self::NotPublished { .. }

@@ -27,6 +27,7 @@ use super::{
 };
 use crate::{
     dump::RowBatch,
+    memory::RangeQuota,
     postgres::{
         PgError, catalog,
         connection::{
@@ -63,6 +64,7 @@ pub struct RangeReader {
     replica: Replica,
     /// A server error, returned once the server has finished the statement.
     failed: Option<PgError>,
+    quota: Option<RangeQuota>,
     row_count: u64,
     byte_count: u64,
 }
@@ -78,8 +80,8 @@ struct OpenSession {
 enum StopReason {
     /// The batch is full.
     Full,
-    /// The buffer has no complete frame.
-    Incomplete,
+    /// The buffer has no complete frame. Holds the size of the next frame, or zero if it is unknown.
+    Incomplete(usize),
     /// The next frame is not a row.
     Other,
 }
@@ -166,9 +168,15 @@ impl RangeReader {
             request,
             replica,
             failed: None,
+            quota: None,
             row_count: 0,
             byte_count: 0,
         })
+    }
+
+    /// Makes the range fail before it receives a row that `quota` does not admit.
+    pub(crate) fn limit_rows(&mut self, quota: RangeQuota) {
+        self.quota = Some(quota);
     }
 
     /// Returns the snapshot's position. The rows reflect everything committed before it. Changes
@@ -237,7 +245,10 @@ impl RangeReader {
             let front = advance(&mut open.reader, row_tag, encoder, used);
             match front.map_err(|fault| fault.into_read_error(&self.request))? {
                 StopReason::Full => return Ok(self.take()),
-                StopReason::Incomplete => {
+                StopReason::Incomplete(bytes) => {
+                    if self.quota.as_ref().is_some_and(|it| !it.admit(bytes)) {
+                        return Err(ReadError::NoMemory { bytes });
+                    }
                     let filled = open.reader.fill().await;
                     filled.map_err(|error| self.broken(error))?;
                 }
@@ -362,7 +373,7 @@ fn advance(
         let rest = unread.get(used..).unwrap_or_default();
         let size = match frame_bytes(rest, limit).map_err(DecodeError::Pg)? {
             Some(size) if size <= rest.len() => size,
-            Some(_) | None => break StopReason::Incomplete,
+            size => break StopReason::Incomplete(size.unwrap_or_default()),
         };
         let (tag, body) = (rest.first().copied(), rest.get(HEADER_BYTES..size));
         if tag != Some(row_tag) {

@@ -47,28 +47,42 @@ impl Piece {
     }
 }
 
+/// The fetches from one change log, which several connections to it may share.
+#[derive(Debug)]
+pub(crate) struct Fetches {
+    pieces: SharedReads<PieceKey, Piece>,
+    limiter: FetchLimiter,
+}
+
+impl Default for Fetches {
+    fn default() -> Self {
+        Self {
+            pieces: SharedReads::new(|piece| !piece.batches.is_empty()),
+            limiter: FetchLimiter::default(),
+        }
+    }
+}
+
 /// Fetches the pieces of one change log.
 #[derive(Debug)]
 pub(super) struct Fetcher {
     peer: Peer,
     tail: watch::Receiver<Tail>,
-    pieces: SharedReads<PieceKey, Piece>,
-    limiter: FetchLimiter,
+    fetches: Arc<Fetches>,
 }
 
 impl Fetcher {
-    pub(super) fn new(peer: Peer, tail: watch::Receiver<Tail>) -> Arc<Self> {
+    pub(super) fn new(peer: Peer, tail: watch::Receiver<Tail>, fetches: Arc<Fetches>) -> Arc<Self> {
         Arc::new(Self {
             peer,
             tail,
-            pieces: SharedReads::new(|piece| !piece.batches.is_empty()),
-            limiter: FetchLimiter::default(),
+            fetches,
         })
     }
 
     fn join(self: &Arc<Self>, key: PieceKey, memory: &MemoryBudget) -> SharedRead<Piece> {
         let fetch = || Arc::clone(self).fetch(key, memory.clone());
-        self.pieces.join(key, fetch)
+        self.fetches.pieces.join(key, fetch)
     }
 
     async fn fetch(
@@ -76,7 +90,7 @@ impl Fetcher {
         key: PieceKey,
         memory: MemoryBudget,
     ) -> Result<Piece, LogError> {
-        let admitted = self.limiter.admit(&memory, key.is_throttled).await;
+        let admitted = self.fetches.limiter.admit(&memory, key.is_throttled).await;
         let tail = self.tail.borrow().last;
         let start = key.after.map_or(Start::Earliest, Start::After);
         let batches = fetch(self.peer.clone(), start, PIECE_BYTES as u64).await?;

@@ -13,9 +13,8 @@ use futures_util::StreamExt as _;
 use http::{HeaderValue, Method, Uri, Version, header};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
-use pgcapture_actors::{
-    dump::{DumpError, OpenedRange, ROW_BATCHES_WAITING_MAX, ReadRequest, RowEvent, send_rows},
-    memory::MemoryBudget,
+use pgcapture_actors::dump::{
+    DumpError, OpenedRange, ROW_BATCHES_WAITING_MAX, RangeMemory, ReadRequest, RowEvent, send_rows,
 };
 use pgcapture_engine::lsn::Lsn;
 use pgcapture_proto::peer::v1::{
@@ -79,7 +78,7 @@ pub(super) async fn open(
         }
     };
     let (events, rows) = mpsc::channel(ROW_BATCHES_WAITING_MAX);
-    let memory = context.memory.clone();
+    let memory = RangeMemory::new(context.memory.clone());
     calls.spawn(forward_rows(responses, requests, events, order, memory));
     Ok(OpenedRange { at, rows })
 }
@@ -91,7 +90,7 @@ async fn forward_rows(
     requests: mpsc::Sender<Bytes>,
     events: mpsc::Sender<RowEvent>,
     order: ReadRequest,
-    memory: MemoryBudget,
+    memory: RangeMemory,
 ) {
     let ReadRequest { stop, on_read, .. } = order;
     let mut owed = OwedCredit::default();

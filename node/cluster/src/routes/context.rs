@@ -7,7 +7,11 @@ use pgcapture_engine::cluster::State;
 use pgcapture_proto::peer::v1::LogName;
 use tokio::sync::watch;
 
-use crate::{logs::Logs, peer_log::RemoteLog, peers::Peers};
+use crate::{
+    logs::Logs,
+    peer_log::{Fetches, RemoteLog},
+    peers::Peers,
+};
 
 /// The dependencies of `Routes`.
 #[derive(Debug)]
@@ -30,6 +34,7 @@ pub(crate) async fn connect(
     node: &str,
     address: &str,
     name: LogName,
+    fetches: Arc<Fetches>,
 ) -> Result<Arc<RemoteLog>, LogError> {
     let channel = peers
         .channel(address)
@@ -37,5 +42,5 @@ pub(crate) async fn connect(
             node: node.to_owned(),
             reason: format!("{address} is not a valid address: {error}"),
         })?;
-    RemoteLog::connect(channel, node, name).await
+    RemoteLog::connect_with(channel, node, name, fetches).await
 }

@@ -4,7 +4,10 @@
 //! log, whether or not it runs the source. A node that does not respond may still have the range.
 //! Only a negative response rules a node out.
 
-use std::sync::Arc;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError, Weak},
+};
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
@@ -23,16 +26,27 @@ use pgcapture_engine::{
 use pgcapture_proto::peer::v1::LogName;
 
 use super::context::{RouteContext, connect};
-use crate::peer_log::RemoteLog;
+use crate::peer_log::{Fetches, RemoteLog};
 
 /// Looks up the copies of one source's change log.
 #[derive(Debug)]
 pub(crate) struct SourceHolders {
     pub(crate) context: Arc<RouteContext>,
     pub(crate) source: String,
+    /// The fetches in use, by node id. Readers share them, but each reader connects anew, because it
+    /// must see the current end of a change log.
+    pub(crate) fetches: Mutex<BTreeMap<u64, Weak<Fetches>>>,
 }
 
 impl SourceHolders {
+    fn fetches_from(&self, node: u64) -> Arc<Fetches> {
+        let mut all = self.fetches.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, fetches| fetches.strong_count() > 0);
+        let fetches = all.get(&node).and_then(Weak::upgrade).unwrap_or_default();
+        all.insert(node, Arc::downgrade(&fetches));
+        fetches
+    }
+
     async fn log(&self, node: &Node) -> Result<Arc<dyn ChangeLog>, LogError> {
         let RouteContext { logs, state, .. } = &*self.context;
         if node.name == self.context.node {
@@ -44,8 +58,15 @@ impl SourceHolders {
             epoch: 0,
             held: true,
         };
-        let log: Arc<RemoteLog> =
-            connect(&self.context.peers, &node.name, &node.address, name).await?;
+        let fetches = self.fetches_from(node.id);
+        let log: Arc<RemoteLog> = connect(
+            &self.context.peers,
+            &node.name,
+            &node.address,
+            name,
+            fetches,
+        )
+        .await?;
         Ok(log)
     }
 }

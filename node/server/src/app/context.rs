@@ -145,6 +145,7 @@ impl Context {
             destinations: Arc::new(Destinations::new(config)),
             operations: operations.clone(),
             memory_limit: memory.limit(),
+            running: Arc::default(),
         });
         let configurer =
             Configurer::new(Arc::clone(&sources), Arc::clone(&logs), operations.clone());

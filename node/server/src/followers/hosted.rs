@@ -61,6 +61,7 @@ impl Followers {
         let (status_tx, status) = watch::channel(Default::default());
         let (copy_tx, copy) = watch::channel(Default::default());
         let worker = Worker {
+            memory: self.routes.memory().clone(),
             follower: follower.clone(),
             consensus: Arc::clone(&self.consensus),
             cursors: Arc::clone(&self.cursors),

@@ -15,7 +15,8 @@ use pgcapture_actors::{
     consensus::Consensus,
     copy::{CopyError, CopyOptions, STREAMS_MAX, copy},
     cursors::{Cursor, CursorStore, SubscriptionId},
-    log::{ChangeLog, gate::Gate, routed::RoutedLog, selected::selected},
+    log::{ChangeLog, gate::Gate, paced::paced, routed::RoutedLog, selected::selected},
+    memory::MemoryBudget,
     postgres,
     supervise::{TaskKind, spawn},
 };
@@ -68,6 +69,7 @@ pub(super) struct Worker {
     pub(super) sources: Arc<Sources>,
     pub(super) secrets: Secrets,
     pub(super) log: Arc<RoutedLog>,
+    pub(super) memory: MemoryBudget,
     /// Lets verification pause the applier at a given position.
     pub(super) gate: Gate,
     pub(super) status: watch::Sender<FollowerStatus>,
@@ -230,6 +232,7 @@ impl Worker {
         if !self.follower.tables.is_empty() {
             log = selected(log, patterns(&self.follower));
         }
+        let log = paced(log, self.memory.clone());
         let mut options = ApplyOptions::new(log, self.target()?, self.follower.log_id());
         options.on_conflict = self.follower.on_conflict.into();
         options.has_owners = self.follower.is_whole;

@@ -62,6 +62,8 @@ pub(super) struct NodeHost {
     pub(super) saves: Arc<NamedLocks>,
     /// Set by a session whose position is no longer in the change log.
     pub(super) is_position_removed: Arc<AtomicBool>,
+    /// A clone of [`Services::running`].
+    pub(super) running: Arc<()>,
 }
 
 /// Wraps another component's error, with its code and its advice.
@@ -178,7 +180,8 @@ impl Access for NodeHost {
 #[async_trait]
 impl Host for NodeHost {
     fn batch_bytes_max(&self) -> usize {
-        self.services.memory_limit.sink_batch()
+        let sinks = Arc::strong_count(&self.running) - 1;
+        self.services.memory_limit.sink_batch(sinks)
     }
 
     async fn subscribe(
@@ -302,6 +305,10 @@ impl Subscription for Session {
             session_error(&error)
         })?;
         frames.ok_or_else(ended)
+    }
+
+    fn take_permit(&mut self) -> Option<Box<dyn Send>> {
+        Some(Box::new(self.session.take_permit()?))
     }
 
     async fn ack(&mut self, ack: Ack) -> Result<(), SinkError> {

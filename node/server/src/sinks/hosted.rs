@@ -172,13 +172,16 @@ impl Sinks {
             settings: definition.settings.clone(),
             saves: Arc::clone(&self.saves),
             is_position_removed: Arc::default(),
+            running: Arc::clone(&self.services.running),
         });
         let limit = gate.limit();
         let task = spawn(TaskKind::Sinks, &sink.name, async move {
             let run = Box::pin(runner::run(definition, host, status_tx.clone(), limit));
             if AssertUnwindSafe(run).catch_unwind().await.is_err() {
-                let message = "a bug stopped the sink, and the node's log has the details; run \
-                               `pgcapture sink resume` to start it again";
+                let message = format!(
+                    "a bug stopped the sink, and the node's log has the details; run \
+                     `pgcapture sink resume {name}` to start it again"
+                );
                 halt(
                     &name,
                     &status_tx,

@@ -39,6 +39,8 @@ pub(crate) struct Services {
     /// Runs the commits that must finish even if their sink stops.
     pub(crate) operations: TaskTracker,
     pub(crate) memory_limit: MemoryLimit,
+    /// Counts the running sinks, each of which holds a clone.
+    pub(crate) running: Arc<()>,
 }
 
 impl Services {

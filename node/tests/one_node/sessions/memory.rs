@@ -3,6 +3,8 @@
 //!
 //! `PGCAPTURE_MEMORY_FULL=1` runs the sizes that `docs/memory.md` reports.
 
+mod large_rows;
+
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -44,8 +46,12 @@ fn limit_mib() -> u64 {
     sized(128, 256)
 }
 
+fn limits() -> String {
+    format!("[limits]\nmemory = \"{}MiB\"", limit_mib())
+}
+
 fn limited() -> NodeSetup {
-    Node::setup(PROGRAM).config(&format!("[limits]\nmemory = \"{}MiB\"", limit_mib()))
+    Node::setup(PROGRAM).config(&limits())
 }
 
 /// Inserts each row in its own transaction, and waits until `owner` has captured it. Returns for
@@ -78,7 +84,17 @@ async fn open(channel: Channel, uri: &str, start: &str) -> Result<Capture> {
 /// Reads and acknowledges the rows up to `last`. Reconnects after an eviction, like a real
 /// consumer, and omits the rows that are then delivered again.
 async fn read_until(channel: Channel, uri: &str, start: &str, last: i64) -> Result<Vec<i64>> {
-    let mut consumer = open(channel.clone(), uri, start).await?;
+    let consumer = open(channel.clone(), uri, start).await?;
+    continue_until(consumer, channel, uri, start, last).await
+}
+
+async fn continue_until(
+    mut consumer: Capture,
+    channel: Channel,
+    uri: &str,
+    start: &str,
+    last: i64,
+) -> Result<Vec<i64>> {
     let mut ids = Vec::new();
     while ids.last() != Some(&last) {
         match tokio::time::timeout(READ_TIMEOUT, consumer.try_next()).await? {
@@ -188,8 +204,21 @@ async fn the_limit_holds_when_another_node_has_the_change_log() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn many_consumers_catch_up_within_the_limit() -> Result<()> {
     let mut harness = captured_by(limited()).await?;
-    let ids: Vec<i64> = (1..=40).collect();
-    let starts = insert(&harness.server, &harness.node, &ids, 12_000).await?;
+    // In the full run, the backlog has 80 MB. One consumer per connection reads to its end, and the
+    // others read 2 MB, because all of it would add up to 200 GB.
+    let (transactions, rows_each, row_bytes) = sized((20, 2, 12_000), (100, 20, 40_000));
+    let (end, rows_read) = (transactions * rows_each, 50);
+    let mut starts = Vec::new();
+    for first in (0..transactions).map(|number| number * rows_each + 1) {
+        let start = harness.server.value("SELECT pg_current_wal_insert_lsn()");
+        starts.push((first, start.await?));
+        let last = first + rows_each - 1;
+        let insert = format!(
+            "INSERT INTO t SELECT generate_series({first}, {last}), repeat('x', {row_bytes})"
+        );
+        harness.server.sql(&insert).await?;
+    }
+    harness.caught_up().await?;
     // A restart empties the tail cache, so that the consumers read the files.
     harness.node.stop().await?;
     harness.node.start_again().await?;
@@ -202,24 +231,32 @@ async fn many_consumers_catch_up_within_the_limit() -> Result<()> {
         let channel = node.channel()?;
         let opening = (0..STREAMS).map(async |stream| {
             let uri = format!("shop/lagging-{connection}-{stream}");
-            let first = stream % 10;
-            let start = ("Start", starts[first].clone().into());
-            let parameters = [start, ("Credits", 0.into())];
+            let (first, start) = &starts[(connection + 2 * stream) % starts.len()];
+            let last = if stream == 0 {
+                end
+            } else {
+                end.min(first + rows_read - 1)
+            };
+            let parameters = [("Start", start.clone().into()), ("Credits", 0.into())];
             let consumer = Capture::open(channel.clone(), &uri, &parameters).await?;
-            Result::<_>::Ok((uri, first, consumer))
+            Result::<_>::Ok((uri, start, *first..=last, channel.clone(), consumer))
         });
         consumers.extend(try_join_all(opening).await?);
         if consumers.len() % WAVE == 0 {
             until_held(node, consumers.len()).await?;
         }
     }
-    let reading = consumers.iter_mut().map(async |(uri, first, consumer)| {
-        let credit = Credit { messages: 1_000 };
-        consumer.send(Type::Credit(credit)).await?;
-        assert_eq!(consumer.take_until(40).await?, ids[*first..], "{uri}");
-        Result::<()>::Ok(())
-    });
-    try_join_all(reading).await?;
+    let reading = consumers
+        .into_iter()
+        .map(async |(uri, start, ids, channel, consumer)| {
+            let messages = u32::try_from(ids.end() - ids.start() + 1)?;
+            consumer.send(Type::Credit(Credit { messages })).await?;
+            let read = continue_until(consumer, channel, &uri, start, *ids.end()).await?;
+            assert!(read.into_iter().eq(ids), "{uri}");
+            Result::<u32>::Ok(messages)
+        });
+    let rows: u32 = try_join_all(reading).await?.into_iter().sum();
+    println!("{rows} rows of {row_bytes} bytes were delivered");
     assert_within_limit(node).await
 }
 
