@@ -8,8 +8,11 @@ pub fn with_causes(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
+        // Some wrappers display their source, and also return it.
+        let part = format!(": {error}");
+        if !text.ends_with(&part) {
+            text.push_str(&part);
+        }
         cause = error.source();
     }
     text

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use pgcapture_config::check::{Check, CheckSeverity};
-use pgcapture_engine::codes::sink::STALE;
+use pgcapture_engine::{codes::sink::STALE, sink::collector::UNACCEPTED_GAP};
 use pgcapture_proto::admin::v1::{Sink, SinkState, StaleTables};
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
@@ -211,10 +211,17 @@ impl SinkView {
             0 => {}
             more => named.push(format!("and {more} more")),
         }
-        let next = format!(
-            "dump them again with `pgcapture sink resync {name} --stale`, or accept the difference \
-             with `pgcapture sink resync {name} --dismiss`"
-        );
+        let mut tables = self.awaiting_command();
+        let next = match tables.all(|it| it.reason.ends_with(UNACCEPTED_GAP)) {
+            true => format!(
+                "the sink needs no action until its source continues; see `pgcapture source show {}`",
+                self.source
+            ),
+            false => format!(
+                "dump them again with `pgcapture sink resync {name} --stale`, or accept the difference \
+                 with `pgcapture sink resync {name} --dismiss`"
+            ),
+        };
         let check = Check::with_code(CheckSeverity::Error, &STALE, named.join(", ")).next(next);
         Some(check.with_name(format!("sink {name} has stale tables")))
     }

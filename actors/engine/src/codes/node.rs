@@ -63,8 +63,8 @@ pub const UNREACHABLE: ErrorCode = ErrorCode {
     code: "PGC-N07",
     title: "the node is unreachable",
     text: "The connection to the endpoint failed, or the node did not respond within --timeout.",
-    next: "check that the node is running; start one with `pgcapture dev` or `pgcapture start`, or give its \
-           address with --endpoint",
+    next: "check that the node is running (for the systemd service: `systemctl status pgcapture`); start one \
+           with `pgcapture dev` or `pgcapture start`, or give its address with --endpoint",
 };
 
 pub const DENIED: ErrorCode = ErrorCode {

@@ -206,7 +206,9 @@ fn limits(limits: Limits) -> Vec<Finding> {
     let mut evidence = format!("the process may open {open_files} files for {sessions} sessions");
     let files = (open_files < needed).then(|| {
         Finding::warning(evidence.as_str()).next(format!(
-            "raise the hard limit on open files (LimitNOFILE) to {needed}, or lower limits.sessions"
+            "raise the node's hard limit on open files to {needed} (systemd: LimitNOFILE; Docker: --ulimit \
+             nofile; a shell, as root: ulimit -Hn), or lower limits.sessions to {}",
+            open_files / 2
         ))
     });
     let unknown = memory

@@ -1,16 +1,29 @@
 //! `pgcapture replica add`: checks a replica, then registers it. With `--follow`, shows the
 //! progress of the initial copy until it finishes.
 
+use std::time::Duration;
+
 use clap::{Args, ValueEnum};
 use pgcapture_api::replica::ReplicaView;
 use pgcapture_config::units::{Rate, Span};
-use pgcapture_proto::admin::v1::{AddReplicaRequest, ReplicaDefinition};
+use pgcapture_proto::admin::v1::{
+    AddReplicaRequest, GetReplicaRequest, ReplicaDefinition, replicas_client::ReplicasClient,
+};
+use tokio::time::{sleep, timeout};
 
 use super::follow;
 use crate::{
-    Failure, Global, address, connect,
+    Failure, Global, address,
+    connect::{self, Authorised},
     show::{check::Checks, output},
 };
+
+/// Maximum wait for the first state of a new replica.
+const STATE_TIMEOUT: Duration = Duration::from_secs(3);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+const UNKNOWN: &str = "unknown";
 
 /// Arguments of `replica add`.
 #[derive(Args, Debug)]
@@ -156,9 +169,26 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
             if args.follow && !args.detach {
                 let give_up = format!("replica rm {}", view.name);
                 view = follow::until_following(global, &view.name, &give_up).await?;
+            } else if view.state == UNKNOWN {
+                // The replica exists by now, so a failure to read its state must not fail the command.
+                let known = timeout(STATE_TIMEOUT, first_state(&mut client, &view.name)).await;
+                view = known.ok().flatten().unwrap_or(view);
             }
             Ok(output::one(global, &view)?)
         }
         None => Ok(()),
+    }
+}
+
+/// Waits until the node has checked or started a new replica. Returns `None` after an error.
+async fn first_state(client: &mut ReplicasClient<Authorised>, name: &str) -> Option<ReplicaView> {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let name = name.to_owned();
+        let replica = client.get_replica(GetReplicaRequest { name }).await.ok()?;
+        let view = ReplicaView::from(replica.into_inner());
+        if view.state != UNKNOWN {
+            return Some(view);
+        }
     }
 }

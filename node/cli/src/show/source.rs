@@ -77,15 +77,19 @@ pub(crate) fn failover_text(failover: Option<&FailoverView>, now_micros: i64) ->
 }
 
 fn captured_text(view: &SourceView) -> String {
-    let tables = view.status.tables.as_ref();
-    tables.map_or_else(
-        || "–".to_owned(),
-        |tables| tables_text(tables.captured_count, view.captured_tables.iter().cloned()),
-    )
+    let names = view.captured_tables.iter().cloned();
+    match &view.status.tables {
+        Some(tables) => tables_text(tables.captured_count, names),
+        None if names.len() == 0 => "–".to_owned(),
+        None => tables_text(u32::try_from(names.len()).unwrap_or(u32::MAX), names),
+    }
 }
 
 fn ddl_text(view: &SourceView) -> String {
     match view.ddl.as_str() {
+        "" if view.status.tables.is_none() && !view.captured_tables.is_empty() => {
+            "not reported yet".to_owned()
+        }
         "" => "–".to_owned(),
         recorder => format!("captured ({recorder})"),
     }

@@ -143,8 +143,11 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
         take_slot,
         ddl,
     };
-    let source = add(global, client, request).await?;
-    let view = SourceView::from(source);
+    let mut view = SourceView::from(add(global, client, request).await?);
+    // The agent reports its tables only some seconds after it has started.
+    if view.status.tables.is_none() && global.output.is_human_readable() {
+        view.captured_tables = plan.tables;
+    }
     if !global.quiet {
         output::stderr(&format!(
             "source {} is being captured; see it with: pgcapture tail {}\n",
@@ -263,10 +266,14 @@ fn show_plan(
 ) -> Result<(), Failure> {
     let value = serde_json::json!({"checks": checks.value(), "sql": sql, "tables": tables});
     let mut out = checks.lines();
+    let will_run = !dry_run && checks.fail_on_errors().is_ok();
     if sql.is_empty() {
         out.push_str("nothing to create: the publication and the slot already exist\n");
     } else {
-        out.push_str("SQL to run on the source, in this order:\n");
+        let verb = if will_run { "runs" } else { "would run" };
+        out.push_str(&format!(
+            "pgcapture {verb} this SQL on the source, in this order:\n"
+        ));
         for statement in sql {
             out.push_str(&format!("  {}\n", shortened(statement)));
         }
