@@ -108,6 +108,7 @@ mod released {
 }
 
 mod support {
+    pub(crate) mod advice;
     pub(crate) mod assertions;
     pub(crate) mod clusters;
     pub(crate) mod doctor;

@@ -370,7 +370,10 @@ fn coverage_with_all_operations(
 
 fn captured_text(wanted: &CaptureSpec, tables: &[TableName]) -> String {
     let names: Vec<_> = tables.iter().map(ToString::to_string).collect();
-    let quoted: Vec<_> = names.iter().map(|name| format!("'{name}'")).collect();
+    let quoted: Vec<_> = names
+        .iter()
+        .map(|name| format!("'{}'", name.replace('\'', "'\\''")))
+        .collect();
     let (stream, dumped) = (&wanted.stream, quoted.join(" --table "));
     format!(
         "now capturing: {}; rows written earlier are not in the stream. To deliver them, run `pgcapture dump \

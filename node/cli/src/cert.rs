@@ -12,7 +12,7 @@ use std::{net::IpAddr, path::PathBuf};
 
 use clap::{Args, Subcommand};
 use pgcapture_api::certificate::CreatedCertificateView;
-use pgcapture_engine::cluster::check_name;
+use pgcapture_engine::{cluster::check_name, excerpt::shell_word};
 
 use self::{
     authority::{CertificateAuthority, Issued, Role},
@@ -109,7 +109,7 @@ fn init(global: &Global, args: &InitArgs) -> Result<(), Failure> {
             "keep {} on the machine that issues certificates; do not copy it to any node\n  next: pgcapture \
              cert issue NODE --host HOST --dir {}\n",
             pair.key.display(),
-            args.folder.dir.display(),
+            shell_word(&args.folder.dir.to_string_lossy()),
         ));
     }
     Ok(())
@@ -182,8 +182,9 @@ fn show(global: &Global, view: &CreatedCertificateView, role: &Role) -> Result<(
             format!(
                 "copy the three files to node {0}, add this block to its configuration file, and restart the \
                  node; every node of a cluster needs a certificate\n  then: pgcapture cert issue OPERATOR \
-                 --client, and pass --ca, --cert and --key to commands",
-                view.name
+                 --client --dir {1}, and pass --ca, --cert and --key to commands",
+                view.name,
+                shell_word(&view.ca.parent().unwrap_or(&view.ca).to_string_lossy())
             ),
         ),
         Role::Client => (

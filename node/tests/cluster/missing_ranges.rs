@@ -9,7 +9,7 @@ use super::{
     failover::{SLOT_HAS_ADVANCED, SPILLS},
     publication::wait_for_state,
 };
-use crate::support::{assertions::until_protocol, clusters::captured};
+use crate::support::{advice::printed, assertions::until_protocol, clusters::captured};
 
 /// Starts a cluster with a source and a consumer that has read the first row and disconnected.
 /// Returns the cluster, the source's owner and the node to call.
@@ -69,7 +69,14 @@ async fn changes_before_an_accepted_gap_are_delivered_when_their_node_returns() 
     let mut taken = slow.take_until(202).await?;
     taken.dedup();
     assert_eq!(taken, [2, 3, 4, 5, 0, 201, 202], "0 marks the gap");
-    Ok(())
+
+    cluster.nodes[owner].stop().await?;
+    let remove = printed(reported.message(), "cluster remove")?;
+    cluster
+        .node(reader)
+        .run(&format!("{remove} --yes"))
+        .await
+        .map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

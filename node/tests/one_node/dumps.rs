@@ -10,7 +10,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{PROGRAM, T};
+use crate::{PROGRAM, T, support::advice::printed};
 
 /// Number of rows in `t` before capture starts.
 const ROW_COUNT: i64 = 500;
@@ -234,11 +234,11 @@ async fn a_failed_dump_can_be_retried() -> Result<()> {
     let code = failed["trouble"]["code"].as_str().unwrap_or_default();
     assert!(code.starts_with("PGC-E"), "{failed}");
     let reported = format!(
-        "dump watch {dump} # 1: {code} … pgcapture dump retry {dump}
-         dump ls # {code}"
+        "dump ls # {code}
+         dump watch {dump} # 1: {code}"
     );
-    node.run(&reported).await?;
-    let retried = node.json(&format!("dump retry {dump}")).await?;
+    let advice = node.run(&reported).await?.stderr;
+    let retried = node.json(&printed(&advice, "dump retry")?).await?;
     assert_eq!(retried["state"], "active", "{retried}");
     dump_when(&harness, &dump, is_failed).await?;
     let table = "CREATE TABLE after_all (id bigint PRIMARY KEY)";

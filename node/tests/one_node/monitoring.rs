@@ -2,10 +2,10 @@
 
 use pgcapture_harness::{Node, Result, until};
 
-use super::advice::commands;
 use crate::{
     PROGRAM, T,
     support::{
+        advice::commands,
         assertions::has_metrics,
         setups::{captured_by, captured_with},
         sinks::{JSON, SinkFixture, events_in},
@@ -99,7 +99,10 @@ async fn a_consumer_that_retention_has_overtaken_makes_the_node_unhealthy() -> R
                      [log.retention]\nsize = \"2MiB\"";
     let harness = captured_by(Node::setup(PROGRAM).config(small_log)).await?;
     let (node, server) = (&harness.node, &harness.server);
-    node.join("shop/search", &[]).await?.close().await?;
+    // The last two are only named like the subscriptions of a sink and a replica.
+    for uri in ["shop/search", "shop/sink.mine", "shop/replica:mine"] {
+        node.join(uri, &[]).await?.close().await?;
+    }
     server.sql("INSERT INTO t VALUES (0)").await?;
     node.run("source show shop --until caught-up\ncluster health")
         .await?;
@@ -114,6 +117,10 @@ async fn a_consumer_that_retention_has_overtaken_makes_the_node_unhealthy() -> R
         is_overtaken.then_some(()).ok_or(status.to_string())
     })
     .await?;
+    let named = "cluster health # 3: consumer shop/sink.mine … consumer shop/replica:mine
+                 consumer rm shop/sink.mine --yes
+                 consumer rm shop/replica:mine --yes";
+    node.run(named).await?;
     let labels = "{stream=\"shop\",consumer=\"search\"}";
     has_metrics(node, &[&format!("pgcapture_consumer_overtaken{labels} 1")]).await?;
     node.run(

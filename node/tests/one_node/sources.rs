@@ -3,7 +3,7 @@
 
 use pgcapture_harness::{Harness, Node, Port, Result, SOURCE, Server, Stop};
 
-use crate::PROGRAM;
+use crate::{PROGRAM, support::advice::printed};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_continues_after_its_address_and_publication_change() -> Result<()> {
@@ -75,7 +75,7 @@ async fn two_installations_never_share_a_slot() -> Result<()> {
     staging.set("URL", &harness.server.url("postgres"));
     harness.node.stop().await?;
     let rejected = "source add shop --url $URL # 3: PGC-S70 … --take-slot";
-    staging.run(rejected).await?;
+    let advice = staging.run(rejected).await?.stderr;
     harness.node.start_again().await?;
     writer.commits(20).await?;
     writer.stop().await?;
@@ -84,9 +84,7 @@ async fn two_installations_never_share_a_slot() -> Result<()> {
     // With `--take-slot` the slot is taken over. The first installation does not reclaim it, even
     // while the second is not reading.
     harness.node.stop().await?;
-    staging
-        .run("source add shop --url $URL --take-slot")
-        .await?;
+    staging.run(&printed(&advice, "--take-slot")?).await?;
     staging.until_state(SOURCE, "following").await?;
     staging.run("source pause shop").await?;
     harness.node.start_again().await?;
@@ -98,15 +96,11 @@ async fn two_installations_never_share_a_slot() -> Result<()> {
 async fn a_source_whose_server_is_unresponsive_can_be_removed() -> Result<()> {
     let harness = Harness::start(PROGRAM).await?;
     harness.link.silence().await?;
-    harness
-        .node
-        .run(
-            "source rm shop --yes # 3: PGC-S02 … slot shop_pgcapture … --keep-slot
-             source rm shop --yes --keep-slot
-             source show shop # 4: PGC-N10",
-        )
-        .await?;
-    Ok(())
+    let node = &harness.node;
+    let rejected = "source rm shop --yes # 3: PGC-S02 … slot shop_pgcapture";
+    let advice = node.run(rejected).await?.stderr;
+    node.run(&printed(&advice, "--keep-slot")?).await?;
+    node.run("source show shop # 4: PGC-N10").await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -149,7 +149,7 @@ fn finding(finding: &FindingView) -> Vec<Html> {
     }
     let mut sql: Vec<_> = finding.sql.iter().take(STATEMENTS_MAX).cloned().collect();
     if finding.sql_count > sql.len() as u64 {
-        sql.push("-- pgcapture doctor --fix-sql prints the remaining statements".to_owned());
+        sql.push("-- `pgcapture doctor --fix-sql` prints the remaining statements".to_owned());
     }
     blocks.extend((!sql.is_empty()).then(|| command(sql.join("\n"))));
     blocks

@@ -202,12 +202,7 @@ fn checklist(upgrade: &UpgradeView) -> Checklist {
 /// `is_current` says that the new database has caught up.
 fn switchover_steps(upgrade: &UpgradeView, is_current: bool) -> [Step; 3] {
     let is_cut_over = upgrade.cut_over;
-    let run = |verb: &str| {
-        command(format!(
-            "pgcapture upgrade {}",
-            verb.replace("SOURCE", &shell_word(&upgrade.source))
-        ))
-    };
+    let run = |line: &str| command(line.replace("SOURCE", &shell_word(&upgrade.source)));
     let last = |kinds: &[&str]| {
         upgrade
             .switchover
@@ -223,17 +218,17 @@ fn switchover_steps(upgrade: &UpgradeView, is_current: bool) -> [Step; 3] {
         Some(rehearsal) => switchover("Rehearse", rehearsal),
         None if is_cut_over => Step::new("Rehearse", "later", "Only the most recent switchover is recorded."),
         None => Step::new("Rehearse", ready, "Optional: run every step of the cutover, including its downtime, and stay on the old database.")
-            .with([run("rehearse SOURCE")]),
+            .with([run("pgcapture upgrade rehearse SOURCE")]),
     };
     let cut_over = match last(&["cutover", "rollback"]) {
         Some(it) if it.kind == "rollback" && !is_cut_over && it.phase == "ended" => {
-            Step::new("Cut over", ready, "The last cutover was rolled back.").with([run("cutover SOURCE")])
+            Step::new("Cut over", ready, "The last cutover was rolled back.").with([run("pgcapture upgrade cutover SOURCE")])
         }
         Some(it) if it.kind == "rollback" => switchover("Roll back", it),
-        Some(it) => switchover("Cut over", it).with((it.failure.is_some()).then(|| run("cutover SOURCE"))),
+        Some(it) => switchover("Cut over", it).with((it.failure.is_some()).then(|| run("pgcapture upgrade cutover SOURCE"))),
         None if is_cut_over => Step::new("Cut over", "done", "The new database is the source."),
         None => Step::new("Cut over", ready, "Both databases are compared, writes stop for a moment, and the new database becomes the source.")
-            .with([run("cutover SOURCE")]),
+            .with([run("pgcapture upgrade cutover SOURCE")]),
     };
     let finish = match is_cut_over {
         true => Step::new(
@@ -241,7 +236,10 @@ fn switchover_steps(upgrade: &UpgradeView, is_current: bool) -> [Step; 3] {
             ready,
             "Stop replicating to the old database. Until then, you can still roll back.",
         )
-        .with([run("finish SOURCE --yes"), run("rollback SOURCE")]),
+        .with([
+            run("pgcapture upgrade finish SOURCE --yes"),
+            run("pgcapture upgrade rollback SOURCE"),
+        ]),
         false => Step::new(
             "Finish",
             "later",

@@ -31,8 +31,12 @@ const FOLDERS: [&str; 8] = [
 
 /// Returns every string literal in `FOLDERS`.
 pub(super) fn literals() -> Vec<Literal> {
+    literals_in(&FOLDERS)
+}
+
+pub(super) fn literals_in(folders: &[&str]) -> Vec<Literal> {
     let node = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut folders = Vec::from(FOLDERS.map(|folder| node.join(folder)));
+    let mut folders = Vec::from_iter(folders.iter().map(|folder| node.join(folder)));
     let mut found = Vec::new();
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder).unwrap() {

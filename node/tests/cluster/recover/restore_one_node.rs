@@ -12,6 +12,7 @@ use super::backups::{
 use crate::{
     T,
     support::{
+        advice::printed,
         setups::{captured_with, topic_name},
         sinks::{JSON, allowing, events_in},
     },
@@ -143,17 +144,17 @@ async fn a_corrupt_store_is_restored_without_a_gap_if_the_change_log_is_kept() -
     until_inserted(&lake, writer.more().await?).await?;
     node.kill().await?;
     fs::write(node.data().join("node.redb"), "damaged")?;
-    node.run(&format!(
-        "start -c $CONFIG # 1: PGC-N05 … cluster restore BACKUP -c FILE --keep-logs
-         {RESTORE} --keep-logs --yes # 7: PGC-R21"
-    ))
-    .await?;
+    let advice = node.run("start -c $CONFIG # 1: PGC-N05").await?.stderr;
+    let suggested = printed(&advice, "cluster restore")?;
+    let suggested = suggested.replace("BACKUP -c FILE", "$FOLDER/backup -c $CONFIG");
+    node.run(&format!("{suggested} --yes # 7: PGC-R21")).await?;
     for name in ["node.redb", "node.attested", "snapshots"] {
         fs::rename(node.data().join(name), node.file(name))?;
     }
     node.run(&format!("{RESTORE} --yes # 7: PGC-R21 … add --keep-logs"))
         .await?;
-    restore(node, "--keep-logs", "source shop: continues without a gap").await?;
+    let options = suggested.trim_start_matches(RESTORE);
+    restore(node, options, "source shop: continues without a gap").await?;
     writer.more().await?;
     let last = writer.stop().await?;
     let all = Vec::from_iter(1..=last);

@@ -4,7 +4,7 @@
 use pgcapture_harness::{Node, Result};
 
 use super::pair::Pair;
-use crate::support::assertions::has_metrics;
+use crate::support::{advice::printed, assertions::has_metrics};
 
 const TABLES: &str = "CREATE TABLE a (id int PRIMARY KEY, v text); CREATE TABLE \"b's\" (LIKE a INCLUDING ALL); \
      INSERT INTO a VALUES (1, 'one'), (2, 'two'); INSERT INTO \"b's\" TABLE a";
@@ -16,7 +16,11 @@ async fn until_halted(node: &Node, replica: &str, words: &str) -> Result<String>
     let status = node.until(&show, |it| {
         it["state"] == "halted" && it["trouble"].to_string().contains(words)
     });
-    Ok(status.await?["trouble"]["next"].to_string())
+    let status = status.await?;
+    Ok(status["trouble"]["next"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -34,12 +38,12 @@ async fn skip_leaves_out_one_statement_or_change_and_nothing_else() -> Result<()
          UPDATE a SET v = 'lost' WHERE id = 1; INSERT INTO a VALUES (4, 'four')";
     source.sql(transaction).await?;
     let advice = until_halted(node, "r1", "PGC-A10").await?;
-    assert!(advice.contains("replica skip r1"), "{advice}");
+    let skip = printed(&advice, "replica skip")?;
     node.run("cluster health # 3: replica r1 is halted … PGC-A10")
         .await?;
     let halted = "pgcapture_replica_state{replica=\"r1\",source=\"shop\",state=\"halted\"} 1";
     has_metrics(node, &[halted]).await?;
-    node.run("replica skip r1 # skipped … taken").await?;
+    node.run(&format!("{skip} # skipped … taken")).await?;
 
     let advice = until_halted(node, "r1", "PGC-A06").await?;
     assert!(advice.contains("replica recopy r1 TABLE"), "{advice}");

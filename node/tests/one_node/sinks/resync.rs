@@ -5,7 +5,10 @@ use std::fs;
 use pgcapture_harness::{Result, until};
 use serde_json::Value;
 
-use crate::support::sinks::{ADD_DUMP_SOURCE, FILLED, JSON, ROWS_OF_T, SinkFixture, until_settled};
+use crate::support::{
+    advice::printed,
+    sinks::{ADD_DUMP_SOURCE, FILLED, JSON, ROWS_OF_T, SinkFixture, until_settled},
+};
 
 const COLUMNS: &[&str] = &["id", "v"];
 
@@ -44,6 +47,9 @@ async fn a_resync_removes_rows_after_a_gap_and_after_a_narrower_filter() -> Resu
     // The tables are stale at once, but they are dumped only after the gap has ended.
     let waits = |sink: &Value| sink["stale"][0]["approved"] == false;
     it.node.until("sink show auto", waits).await?;
+    let report = it.node.run("doctor # 3").await?.stdout;
+    assert!(report.contains("sink auto has stale"), "{report}");
+    assert!(!report.contains("sink resync"), "{report}");
     let dumps_before = it.node.rows("dump ls").await?.len();
     it.node.run("source resume shop --accept-gap").await?;
     it.until_files("auto/public/t", COLUMNS, ROWS_OF_T).await?;
@@ -55,12 +61,16 @@ async fn a_resync_removes_rows_after_a_gap_and_after_a_narrower_filter() -> Resu
         |sink: &Value| sink["stale"][0]["reason"] == "the stream has a gap (slot_dropped)";
     let manual = it.node.until("sink show manual", has_ended).await?;
     assert!(waits(&manual), "{manual}");
-    let repair = "sink show manual # gap … sink resync manual --stale
-                  cluster health # 3: sink manual has stale tables
-                  sink resync manual --tables public.missing # 4: public.missing
-                  sink resync manual --stale # finished
-                  sink resync manual --stale # no stale tables";
-    it.node.run(repair).await?;
+    let shown = it.node.run("sink show manual # gap").await?;
+    let advice = shown.stdout + &shown.stderr;
+    let resync = printed(&advice, "--stale")?;
+    let repair = format!(
+        "cluster health # 3: sink manual has stale tables
+         sink resync manual --tables public.missing # 4: public.missing
+         {resync} # finished
+         {resync} # no stale tables"
+    );
+    it.node.run(&repair).await?;
     it.until_files("manual/public/t", COLUMNS, ROWS_OF_T)
         .await?;
 
@@ -75,7 +85,7 @@ async fn a_resync_removes_rows_after_a_gap_and_after_a_narrower_filter() -> Resu
         .await?;
     it.until_files("auto/public/t", COLUMNS, ROWS_OF_T).await?;
     it.node.until("sink show manual", waits).await?;
-    it.node.run("sink resync manual --dismiss").await?;
+    it.node.run(&printed(&advice, "--dismiss")?).await?;
     until_settled(&it.node, "manual").await?;
     it.node.run("sink resync manual --tables t").await?;
     it.until_files("manual/public/t", COLUMNS, ROWS_OF_T).await
