@@ -85,8 +85,9 @@ pub async fn copy(
     target.adapt(&mut source, &mut plan).await?;
     let archive = Archive::read(programs, &options.source, &snapshot, &plan).await?;
     let guarded = target.guarded_entries(&mut source, &plan).await?;
-    let tables = archive.section("pre-data", &guarded).await?;
-    let indexes = archive.section("post-data", &guarded).await?;
+    let templates = target.column_templates(&mut source).await?;
+    let tables = archive.section("pre-data", &guarded, &templates).await?;
+    let indexes = archive.section("post-data", &guarded, &templates).await?;
     let is_guarded = tables.is_guarded || indexes.is_guarded;
     // Include the piece size, because pieces cut at a different size cannot be reused.
     let tables = format!("-- {}\n{}", options.piece_bytes, tables.sql);

@@ -10,6 +10,7 @@
 //! - [`ddl`] decides which DDL to replay.
 //! - [`effects`] describes the effects of that DDL on the source.
 //! - [`fallback`] chooses what to try when replayed DDL fails.
+//! - [`role_clause`] decides which routines may be defined with a `SET role` clause.
 //! - [`muting`] disables the triggers that must not fire.
 //! - [`conflict`] resolves changes that conflict with the replica.
 //! - [`recovery`] determines how far a promoted standby had applied the change log.
@@ -38,6 +39,8 @@ pub mod effects;
 pub mod owner_notices;
 
 pub mod fallback;
+
+pub mod role_clause;
 
 pub mod muting;
 

@@ -159,7 +159,11 @@ impl Attempt<'_> {
             self.writer.has_stale = session.has_stale().await?;
         }
         self.writer.skips = skips;
-        Ok(self.writer.session.load_hooks().await?)
+        self.writer.session.load_hooks().await?;
+        if self.writer.options.upstream.is_some() {
+            self.writer.session.grant_to_owner().await?;
+        }
+        Ok(())
     }
 
     /// Returns the error that ends this attempt. A conflict is recorded in the replica, so that an

@@ -11,6 +11,7 @@ use pgcapture_engine::{
         ddl::{Context, with_login, without_data, without_owners},
         effects::{Effects, Object},
         fallback::{Fallback, FallbackContext, is_transient},
+        role_clause::only_sets_role,
     },
     checkpoint::Checkpoint,
     dump::TableName,
@@ -61,6 +62,8 @@ struct Attempt {
     empties_stale: bool,
     /// Tables to mark as stale before the statement runs.
     marks_stale: Vec<TableName>,
+    /// Whether to run the statement outside the context that its code could not leave.
+    is_unrestricted: bool,
 }
 
 fn listed(items: impl ExactSizeIterator<Item = String>) -> String {
@@ -94,6 +97,7 @@ impl Writer<'_> {
                 // statement's author.
                 || statement.effects.is_none() && tag.ends_with(" EXTENSION"),
             names_drops: statement.drops.is_some(),
+            only_sets_role: only_sets_role(statement.sql),
             ..self.circumstances(tag)
         };
         self.begin_ddl().await?;
@@ -144,6 +148,7 @@ impl Writer<'_> {
                 Fallback::TransferOwnership => {
                     self.transfer_ownership(statement.relations()).await?;
                 }
+                Fallback::Unrestricted => attempt.is_unrestricted = true,
                 Fallback::AsSuperuser => {
                     attempt.context.role = None;
                     self.has_transferred_ownership = false;
@@ -322,7 +327,11 @@ impl Writer<'_> {
         if attempt.empties_stale {
             self.session.empty_stale_tables().await?;
         }
-        let result = self.session.run_ddl(&attempt.sql, Some(&attempt.context));
+        let result = self.session.run_ddl_in(
+            &attempt.sql,
+            Some(&attempt.context),
+            attempt.is_unrestricted,
+        );
         let result = result.await;
         self.undo_if_rejected(result).await
     }

@@ -18,6 +18,8 @@ pub(super) mod hooks;
 
 mod privileges;
 
+pub(super) mod readers;
+
 mod replay;
 
 mod stale;

@@ -2,13 +2,16 @@
 //!
 //! In order of use: `preflight` runs the preflight checks. `snapshot` takes the source snapshot and
 //! finds its position. `tables` lists the tables to copy. `programs` and `archive` dump the schema.
-//! `guarded` keeps the owners' code from running as the replica's role while the schema is restored.
+//! `guarded` keeps the owners' code from running as the replica's role while the schema is restored,
+//! and `superuser_code` finds the objects for which that is impossible. `column_order` keeps the order
+//! of inherited columns.
 //! `target` manages the replica, its lock and the marker of an unfinished copy. `rows` copies the
 //! rows. `whole` adds the steps for copying the whole schema, and `resume` continues an interrupted
 //! copy. [`crate::copy`] runs these steps.
 
 mod archive;
 mod bin_dirs;
+mod column_order;
 mod error;
 mod guarded;
 mod preflight;
@@ -17,6 +20,7 @@ mod refresh;
 mod resume;
 mod rows;
 mod snapshot;
+pub(super) mod superuser_code;
 mod tables;
 mod target;
 mod whole;

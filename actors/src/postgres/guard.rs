@@ -14,6 +14,7 @@ use pgcapture_engine::{
     tables::coverage::sql_name,
 };
 
+use self::replay_role::REPLAY_ROLE;
 use super::{Connection, PgError, Row, quote_ident, quote_literal};
 
 const INSPECT: &str = include_str!("guard/inspect.sql");
@@ -46,7 +47,9 @@ pub(super) const PORTABLE_TEXT: &str = "SET LOCAL lc_monetary = 'C'";
 pub(super) struct InspectedTable {
     pub(super) oid: u32,
     pub(super) exposure: Exposure,
-    owner: u32,
+    /// The role that runs the table's code. It is the owner, unless that is a superuser and another
+    /// role controls the code. `None` if the role is the stand-in and does not exist yet.
+    owner: Option<u32>,
     owner_name: String,
     /// The owner lacks a privilege on the table or its schema, or is subject to its row security.
     is_owner_restricted: bool,
@@ -81,8 +84,8 @@ impl InspectedTable {
                 unsafe_defaults,
                 owner,
             },
-            owner: row.get("relowner")?,
-            owner_name: row.get("rolname")?,
+            owner: row.get("role_id")?,
+            owner_name: row.get("role_name")?,
             is_owner_restricted: is_owner_restricted.unwrap_or(false),
             is_partitioned: row.get("is_partitioned")?,
             column_count: row.get("column_count")?,
@@ -108,10 +111,11 @@ impl InspectedTable {
     }
 }
 
-/// Describes the given tables, skipping any that do not exist.
+/// Describes the given tables, skipping any that do not exist. [`prepare`] explains `has_owners`.
 pub(super) async fn inspect(
     connection: &mut Connection,
     tables: &[&TableName],
+    has_owners: bool,
 ) -> Result<Vec<InspectedTable>, PgError> {
     let names = tables.iter().map(|name| quote_literal(&sql_name(name)));
     let names = format!("ARRAY[{}]", Vec::from_iter(names).join(", "));
@@ -120,6 +124,8 @@ pub(super) async fn inspect(
         "SET LOCAL jit = off; {}",
         INSPECT
             .replace("$unsafe", UNSAFE)
+            .replace("$has_owners", &has_owners.to_string())
+            .replace("$stand_in", &quote_literal(REPLAY_ROLE))
             .replace("$tables", &names)
     );
     connection
@@ -152,7 +158,7 @@ pub(super) async fn prepare(
     mut has_owners: bool,
 ) -> Result<PreparedGuard, PgError> {
     loop {
-        let Some(table) = inspect(connection, &[name]).await?.pop() else {
+        let Some(table) = inspect(connection, &[name], has_owners).await?.pop() else {
             return Ok(PreparedGuard::default());
         };
         match table.exposure.write_mode(&is_omitted, has_owners) {
@@ -185,8 +191,13 @@ pub(super) async fn prepare(
                 has_owners = true;
             }
             WriteMode::AsOwner => {
+                let Some(owner) = table.owner else {
+                    let create = format!("CREATE ROLE {REPLAY_ROLE} NOLOGIN");
+                    run_ddl(connection, muting, vec![create]).await?;
+                    continue;
+                };
                 return Ok(PreparedGuard {
-                    guard: Some(install_guard(connection, muting, name, &table).await?),
+                    guard: Some(install_guard(connection, muting, name, &table, owner).await?),
                     unsafe_defaults: Vec::new(),
                 });
             }
@@ -199,13 +210,14 @@ async fn install_guard(
     muting: &Muting,
     name: &TableName,
     table: &InspectedTable,
+    owner: u32,
 ) -> Result<Guard, PgError> {
     let is_installed = "SELECT to_regclass('pg_temp.pgcapture_row_count') IS NOT NULL";
     let mut statements = Vec::new();
     if !connection.query_value::<bool>(is_installed, &[]).await? {
         statements.push(INSTALL.to_owned());
     }
-    let (owner, mut relation) = (table.owner, sql_name(name));
+    let mut relation = sql_name(name);
     statements.push(format!("SELECT pg_temp.pgcapture_admit({owner}::oid)"));
     if table.is_owner_restricted {
         let (view, create) = table.view(&relation);

@@ -28,6 +28,9 @@ pub enum Fallback {
     /// Transfer ownership of the replicated tables to the unprivileged role that replays
     /// statements.
     TransferOwnership,
+    /// Run the statement as its author, but outside the restricted context, which rejects a
+    /// `SET role` clause.
+    Unrestricted,
     /// Run the statement as the replica's superuser, because a superuser ran it on the source.
     AsSuperuser,
     /// Drop the objects that the source dropped, if they exist on the replica.
@@ -55,6 +58,8 @@ pub struct FallbackContext<'a> {
     pub is_by_superuser: bool,
     /// Whether the source recorded the names of the dropped objects.
     pub names_drops: bool,
+    /// The result of [`only_sets_role`](super::role_clause::only_sets_role).
+    pub only_sets_role: bool,
 }
 
 /// Returns whether an error is transient, so that the same statement can be retried later.
@@ -81,6 +86,7 @@ impl FallbackContext<'_> {
             ),
             (Fallback::EmptyPartitions, is_of_rows),
             (Fallback::TransferOwnership, is_denied_to_stand_in),
+            (Fallback::Unrestricted, is_denied && self.only_sets_role),
             (
                 Fallback::AsSuperuser,
                 is_denied_to_stand_in && self.is_by_superuser,

@@ -7,6 +7,8 @@
 
 mod archive;
 
+mod column_order;
+
 mod guarded;
 
 mod pieces;
@@ -15,6 +17,7 @@ mod progress;
 
 pub use self::{
     archive::{ObjectId, RequiredObjects, choose, choose_all, statements, without_tablespaces},
+    column_order::{ColumnTemplate, ColumnTemplates, with_column_order},
     guarded::{EntryKey, GuardedEntries, GuardedEntry, Step, steps},
     pieces::{PIECE_BYTES, Piece, TableSize, cut},
     progress::{CopyProgress, CopyStep, TableCopy},

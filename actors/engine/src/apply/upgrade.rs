@@ -21,8 +21,6 @@ pub enum Topic {
     /// Owners of large objects.
     LargeObjects,
     Unlogged,
-    /// Inheriting tables whose columns `pg_dump` reorders.
-    Reordered,
     /// Columns that store OIDs, such as `regclass`.
     OidColumns,
     /// Logical slots other than the source's.
@@ -162,7 +160,6 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         (differs, "the stream will include stored generated columns, because PostgreSQL 18 requires them for \
                    updates", generated),
         (differs, "columns that store OIDs, which differ in the other database", source.names(Topic::OidColumns)),
-        (differs, "tables whose inherited columns will move to the front", source.names(Topic::Reordered)),
         (stays, "unlogged tables, whose rows are not copied", source.names(Topic::Unlogged)),
         (stays, "other logical slots, which are not copied", source.names(Topic::OtherSlots)),
         (stays, "other publications and subscriptions, which are not copied", lacking(Topic::OtherReplication, Topic::OtherReplication)),

@@ -18,6 +18,9 @@ pub const ALL: &[&ErrorCode] = &[
     &ROLE_MISSING,
     &REFERS_TO_UNCAPTURED,
     &DATABASE_PRIVILEGES,
+    &SUPERUSER_CODE,
+    &SCHEMA_CHANGED,
+    &OID_COLUMNS,
 ];
 
 pub const NO_TOOLS: ErrorCode = ErrorCode {
@@ -155,4 +158,35 @@ pub const DATABASE_PRIVILEGES: ErrorCode = ErrorCode {
            copied, so the replica halts when that role creates a schema. On PostgreSQL 15 and later, it \
            also halts when the owner creates a table in schema public.",
     next: "run the statements shown in the warning on the replica",
+};
+
+pub const SUPERUSER_CODE: ErrorCode = ErrorCode {
+    code: "PGC-I16",
+    title: "copying an object would run another role's code as a superuser",
+    text: "The replica's role is a superuser. Creating or filling the named objects evaluates code that a role \
+           without that privilege controls, such as a function or a domain check. pgcapture normally runs \
+           such code as the object's owner, but here the owner is a superuser or cannot run the statement. \
+           The code has not run.",
+    next: "on the source, give the object to the named role (ALTER TABLE NAME OWNER TO ROLE), or review that \
+           role's code and give it to a superuser; for a constraint, follow the message; the copy is retried \
+           automatically",
+};
+
+pub const SCHEMA_CHANGED: ErrorCode = ErrorCode {
+    code: "PGC-I17",
+    title: "the source's schema changed while the initial copy read it",
+    text: "An object was altered or dropped between the copy's snapshot and the end of pg_dump. pg_dump may \
+           then print definitions that the snapshot does not have, and that pgcapture has not checked for \
+           code. The copy restarts with a new snapshot.",
+    next: "no action is needed: the copy restarts automatically; if this repeats, pause the source's DDL \
+           until the replica has started to copy rows",
+};
+
+pub const OID_COLUMNS: ErrorCode = ErrorCode {
+    code: "PGC-I18",
+    title: "a column stores OIDs, which differ on the replica",
+    text: "A value of regclass or a similar type is the OID of an object. The initial copy transfers the \
+           object's name, but later changes carry the OID, which identifies another object or none on the \
+           replica.",
+    next: "store the names as text, or run `pgcapture replica recopy NAME TABLE` after such a column changes",
 };

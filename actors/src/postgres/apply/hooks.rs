@@ -10,7 +10,7 @@ use pgcapture_engine::{
     dump::TableName,
 };
 
-use super::{Session, tables::has_table};
+use super::{Session, readers::grant_to_owner_sql, tables::has_table};
 use crate::postgres::{Connection, PgError};
 
 /// Selects the hooks that fire with `session_replication_role = replica`. For a trigger that a
@@ -38,8 +38,9 @@ pub(in crate::postgres) fn remember_new_hooks_sql() -> String {
     let new = format!(
         "FROM ({FIRING}) h WHERE root = objid AND age(written) <= 0 AND age(written) > -10000000"
     );
+    let grant = grant_to_owner_sql(&["hooks"]);
     format!(
-        "DO $hooks$ BEGIN IF EXISTS (SELECT {new}) THEN {TABLE}; \
+        "DO $hooks$ BEGIN IF EXISTS (SELECT {new}) THEN {TABLE}; {grant}; \
          INSERT INTO pgcapture.hooks SELECT classid, objid, true {new} \
          ON CONFLICT (classid, objid) DO UPDATE SET is_of_source = true; END IF; END $hooks$"
     )
@@ -140,6 +141,21 @@ impl Session {
         for statement in self.muting.restore() {
             self.run(&statement);
         }
+    }
+
+    /// Lets the database's owner read the tables that exist now, including those of an earlier
+    /// release. The hooks must be loaded.
+    pub(crate) async fn grant_to_owner(&mut self) -> Result<(), PgError> {
+        let tables = [
+            "sources",
+            "copies",
+            "copied_pieces",
+            "conflicts",
+            "stale_tables",
+            "skips",
+            "hooks",
+        ];
+        self.run_own_ddl(vec![grant_to_owner_sql(&tables)]).await
     }
 
     /// Runs our own DDL without firing the source's event triggers.

@@ -5,7 +5,7 @@
 
 use pgcapture_engine::{apply::conflict::Conflict, checkpoint::Checkpoint, dump::TableName};
 
-use super::{Session, stale, tables::has_table};
+use super::{Session, readers::grant_to_owner_sql, stale, tables::has_table};
 use crate::postgres::{Config, Connection, PgError, Replication, Row};
 
 /// Holds one row for the conflict at which an applier halted, and one for each earlier conflict in
@@ -82,7 +82,8 @@ impl Session {
         id: &str,
         conflict: &Conflict,
     ) -> Result<(), PgError> {
-        self.connection.batch_execute(SKIPS).await?;
+        let create = vec![SKIPS.to_owned(), grant_to_owner_sql(&["skips"])];
+        self.run_own_ddl(create).await?;
         let sql =
             "INSERT INTO pgcapture.skips VALUES ($1, $2, $3, $4, false) ON CONFLICT DO NOTHING";
         let (seq, message) = (i64::from(conflict.at.seq), conflict.to_string());

@@ -111,6 +111,17 @@ impl Session {
         sql: &str,
         context: Option<&Context>,
     ) -> Result<ReplayEffects, PgError> {
+        self.run_ddl_in(sql, context, false).await
+    }
+
+    /// Like [`Self::run_ddl`]. With `is_unrestricted`, code could leave the role in `context`, so
+    /// `sql` must not evaluate any.
+    pub(crate) async fn run_ddl_in(
+        &mut self,
+        sql: &str,
+        context: Option<&Context>,
+        is_unrestricted: bool,
+    ) -> Result<ReplayEffects, PgError> {
         let before = self.rows_written().await?;
         let mut muting = self.muting.clone();
         self.run_all(&muting.before_ddl()).await?;
@@ -123,7 +134,7 @@ impl Session {
         let dropped = match context {
             Some(context) => {
                 temporary = self.temporary_objects_after(WRAPPER).await?;
-                self.run_wrapped(sql, context).await?
+                self.run_wrapped(sql, context, is_unrestricted).await?
             }
             None => {
                 // The extension records no search path, so use PostgreSQL's default.
@@ -163,11 +174,21 @@ impl Session {
         &mut self,
         sql: &str,
         context: &Context,
+        is_unrestricted: bool,
     ) -> Result<Vec<DroppedObject>, PgError> {
         if let Some(role) = &context.role {
             let role = quote_ident(role);
             let give = format!("ALTER FUNCTION {SIGNATURE} OWNER TO {role}");
             self.connection.batch_execute(&give).await?;
+        }
+        if is_unrestricted {
+            let role = context.role.as_deref().map(quote_ident);
+            let set_role = role.map(|role| format!("; SET LOCAL ROLE {role}"));
+            let sql = format!(
+                "ALTER FUNCTION {SIGNATURE} SECURITY INVOKER{}",
+                set_role.unwrap_or_default()
+            );
+            self.connection.batch_execute(&sql).await?;
         }
         // PL/pgSQL rejects SELECT INTO as the last statement of an EXECUTE.
         let statement = quote_literal(&format!("{sql}\n; SELECT"));
@@ -179,6 +200,9 @@ impl Session {
              THEN ARRAY({DROPPED}) END)"
         );
         let rows = self.connection.simple_query(&call).await?;
+        if is_unrestricted {
+            self.connection.batch_execute("RESET ROLE").await?;
+        }
         let dropped = rows.iter().map(|row| {
             serde_json::from_str(&row.value::<String>()?).map_err(|error| {
                 PgError::Protocol(format!("cannot parse a list of dropped objects: {error}"))

@@ -5,14 +5,15 @@
 //! due for copying.
 
 use pgcapture_engine::{
-    apply::ddl::Context, dump::TableName, lsn::Lsn, tables::coverage::sql_name,
+    apply::ddl::Context, codes::initial_copy::SUPERUSER_CODE, dump::TableName, lsn::Lsn,
+    tables::coverage::sql_name,
 };
 
 use super::Session;
 use crate::postgres::{
     Config, Connection, PgError, Row,
     copy::{ALL_PAGES, CopyError, Plan, Snapshot, copy_pages},
-    guard::delete_sql,
+    guard::{UNSAFE, delete_sql},
 };
 
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.stale_tables (relid oid PRIMARY KEY, is_due boolean NOT NULL)";
@@ -92,43 +93,7 @@ pub(crate) struct ConstraintRestore {
     role: Option<String>,
 }
 
-/// Generates statements to drop and restore the `NOT VALID` constraints that the old rows of the
-/// table with OID `$1` may violate. An inherited constraint is dropped on the table that defines it.
-/// If `$1` is NULL, the query covers the constraints of all domains.
-///
-/// The `role` column names the role to run a statement as, if the statement evaluates the constraint
-/// and the owner is not the current role. It is NULL if no owner could run the statement: in a
-/// table hierarchy with several owners, or in a schema that the owner may not use.
-const NOT_VALID_CONSTRAINTS: &str = "WITH RECURSIVE above (relid, depth) AS (SELECT $1, 0 \
-      UNION SELECT inhparent, depth + 1 FROM above JOIN pg_inherits ON inhrelid = relid), \
-     names AS (SELECT conname FROM pg_constraint WHERE conrelid = $1 AND contype IN ('c', 'n') \
-      AND NOT convalidated), \
-     lax AS (SELECT k.oid, conname, 'TABLE ' || conrelid::regclass AS target, max(depth) AS depth, \
-       min((SELECT relowner FROM pg_class WHERE oid = conrelid)) AS owner \
-       FROM pg_constraint k JOIN above ON conrelid = relid \
-       WHERE conislocal AND conname IN (TABLE names) GROUP BY 1, 2, 3 \
-      UNION ALL SELECT oid, conname, 'DOMAIN ' || contypid::regtype, 0, \
-       (SELECT typowner FROM pg_type WHERE oid = contypid) FROM pg_constraint \
-       WHERE contypid <> 0 AND NOT convalidated \
-       AND ($1 IS NULL OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = $1 AND atttypid >= 16384))), \
-     below (relid) AS (SELECT relid FROM above \
-      UNION SELECT inhrelid FROM below JOIN pg_inherits ON inhparent = relid), \
-     kin AS (SELECT oid, conname, conrelid::regclass AS relation, convalidated FROM pg_constraint \
-      WHERE conrelid IN (TABLE below) AND conname IN (TABLE names)) \
-     SELECT statement, step = 1 AS is_drop, CASE WHEN statement ^@ 'ALTER DOMAIN ' \
-       OR true = ALL (SELECT relowner = owner AND has_schema_privilege(owner, relnamespace, 'USAGE') \
-        FROM below JOIN pg_class ON oid = relid) \
-      THEN nullif(pg_get_userbyid(owner), current_user) END AS role FROM (\
-      SELECT 1, -depth, format('ALTER %s DROP CONSTRAINT %I', target, conname), NULL::oid FROM lax \
-      UNION ALL SELECT 2, depth, format('ALTER %s ADD CONSTRAINT %I %s', target, conname, \
-       pg_get_constraintdef(oid)), owner FROM lax \
-      UNION ALL SELECT 3, 0, format('ALTER TABLE %s VALIDATE CONSTRAINT %I', relation, conname), \
-       (SELECT relowner FROM pg_class WHERE oid = relation) FROM kin WHERE convalidated \
-      UNION ALL SELECT 4, 0, format('COMMENT ON CONSTRAINT %I ON %s IS %L', conname, target, description), NULL \
-       FROM (SELECT oid, conname, relation::text FROM kin \
-        UNION ALL SELECT oid, conname, target FROM lax WHERE target ^@ 'DOMAIN ') k (oid, conname, target) \
-       JOIN pg_description ON classoid = 'pg_constraint'::regclass AND objoid = k.oid\
-     ) steps (step, depth, statement, owner) ORDER BY step, depth";
+const NOT_VALID_CONSTRAINTS: &str = include_str!("not_valid.sql");
 
 /// These methods require a session with no statements in flight.
 impl Session {
@@ -279,11 +244,16 @@ impl Session {
         relid: Option<u32>,
     ) -> Result<Vec<ConstraintRestore>, PgError> {
         let (mut drops, mut restores) = (Vec::new(), Vec::new());
-        for row in self
-            .connection
-            .query(NOT_VALID_CONSTRAINTS, &[&relid])
-            .await?
-        {
+        let sql = NOT_VALID_CONSTRAINTS.replace("$unsafe", UNSAFE);
+        for row in self.connection.query(&sql, &[&relid]).await? {
+            if let Some(constraint) = row.get::<Option<String>>("unguarded")? {
+                let what = format!(
+                    "restoring the NOT VALID constraint {constraint} would run its code as a superuser; on the \
+                     replica, give the table and its partitions one owner that is not a superuser and may use \
+                     their schemas"
+                );
+                return Err(PgError::check(&SUPERUSER_CODE, what));
+            }
             let statement: String = row.get("statement")?;
             if row.get::<bool>("is_drop")? {
                 drops.push(statement);

@@ -40,6 +40,20 @@ pub(in crate::postgres) fn is_bound_to_database(oid: &str) -> String {
     contains_type(oid, &holds_users_type)
 }
 
+/// Returns a query for the `name` of each stored column whose type is or contains `regclass` or a
+/// similar type. `tables` is a query for OIDs.
+pub(in crate::postgres) fn oid_columns_sql(tables: &str) -> String {
+    format!(
+        "WITH RECURSIVE stored AS (SELECT attrelid, attname, atttypid FROM pg_attribute \
+          WHERE attrelid IN ({tables}) AND attnum > 0 AND NOT attisdropped AND attgenerated = ''), \
+         parts (whole, part) AS (SELECT atttypid, atttypid FROM stored \
+          UNION SELECT whole, x.oid FROM parts JOIN pg_type t ON t.oid = part, LATERAL ({PARTS}) x (oid)) \
+         SELECT format('%s.%I', attrelid::regclass, attname) AS name FROM stored WHERE atttypid IN (\
+          SELECT whole FROM parts JOIN pg_type ON oid = part WHERE oid < {FIRST_NORMAL_OID} AND typname ~ '^reg') \
+         ORDER BY 1"
+    )
+}
+
 fn contains_type(oid: &str, condition: &str) -> String {
     format!(
         "EXISTS (WITH RECURSIVE part (oid) AS (SELECT {oid} UNION SELECT x.oid FROM part p \

@@ -3,7 +3,8 @@
 use std::io::Write as _;
 
 use pgcapture_engine::apply::initial_copy::{
-    GuardedEntries, choose, choose_all, statements, without_tablespaces,
+    ColumnTemplates, GuardedEntries, choose, choose_all, statements, with_column_order,
+    without_tablespaces,
 };
 use tempfile::{NamedTempFile, TempPath};
 
@@ -106,6 +107,7 @@ impl Archive {
         &self,
         name: &str,
         guarded: &GuardedEntries,
+        templates: &ColumnTemplates,
     ) -> Result<Section, CopyError> {
         let mut command = self.programs.command("pg_restore");
         command.arg(format!("--section={name}"));
@@ -120,7 +122,7 @@ impl Archive {
         command.arg("--file=-").arg(&self.file);
         let script = run("pg_restore", command).await?;
         let script = without_tablespaces(statements(&script), &self.missing_tablespaces);
-        Ok(Section::of(script, guarded))
+        Ok(Section::of(with_column_order(script, templates), guarded))
     }
 }
 

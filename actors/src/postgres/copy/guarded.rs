@@ -3,7 +3,10 @@
 //! `guarded/entries.sql` finds those entries on the source, and `guarded/install.sql` has the temporary functions that
 //! run them. A schema without such entries is restored exactly as `pg_restore` prints it.
 
-use pgcapture_engine::apply::initial_copy::{EntryKey, GuardedEntries, GuardedEntry, Step, steps};
+use pgcapture_engine::{
+    apply::initial_copy::{EntryKey, GuardedEntries, GuardedEntry, ObjectId, Step, steps},
+    codes::initial_copy as codes,
+};
 
 use super::{CopyError, Plan, Target};
 use crate::postgres::{
@@ -13,6 +16,7 @@ use crate::postgres::{
 };
 
 const ENTRIES: &str = include_str!("guarded/entries.sql");
+const CHANGED: &str = include_str!("guarded/changed.sql");
 const INSTALL: &str = include_str!("guarded/install.sql");
 const UNINSTALL: &str = "CALL pg_temp.pgcapture_end_restore(); DISCARD TEMP";
 
@@ -75,7 +79,12 @@ fn step_sql(step: &Step<'_>) -> String {
 }
 
 impl Target {
-    /// Returns the entries that must not run as the replica's role. `source` must have joined the archive's snapshot.
+    /// Returns the entries that must not run as the replica's role. `source` must have joined the archive's snapshot,
+    /// and the archive must be complete.
+    ///
+    /// # Errors
+    ///
+    /// [`codes::SCHEMA_CHANGED`] if the archive may have definitions that the snapshot does not show.
     pub async fn guarded_entries(
         &mut self,
         source: &mut Connection,
@@ -84,6 +93,11 @@ impl Target {
         if !plan.is_whole && !self.is_superuser().await? {
             // The replica's role owns every object, and cannot create a role to substitute for it.
             return Ok(GuardedEntries::new());
+        }
+        let changed = changed_object(source, plan).await;
+        if let Some(object) = changed.map_err(CopyError::on_source("look for schema changes"))? {
+            let text = format!("{object} was changed while the schema was read");
+            return Err(CopyError::check(&codes::SCHEMA_CHANGED, text));
         }
         let entries = read_entries(source, plan.is_whole).await;
         let mut entries = entries.map_err(CopyError::on_source("look for code in the schema"))?;
@@ -99,13 +113,29 @@ impl Target {
     }
 }
 
+/// Returns the query for the entries that evaluate code.
+pub(super) fn entries_sql() -> String {
+    ENTRIES.replace("$unsafe", guard::UNSAFE)
+}
+
+/// Describes an object of the plan that has changed since the snapshot.
+async fn changed_object(source: &mut Connection, plan: &Plan) -> Result<Option<String>, PgError> {
+    for row in source.query(CHANGED, &[]).await? {
+        let object: ObjectId = (row.get("classid")?, row.get("objid")?);
+        if plan.is_whole || plan.needed.objects.contains(&object) {
+            return row.get("description");
+        }
+    }
+    Ok(None)
+}
+
 async fn read_entries(
     source: &mut Connection,
     has_owners: bool,
 ) -> Result<GuardedEntries, PgError> {
     let sql = format!(
         "SET LOCAL jit = off; SET LOCAL quote_all_identifiers = on; {}; SET LOCAL quote_all_identifiers TO DEFAULT",
-        ENTRIES.replace("$unsafe", guard::UNSAFE)
+        entries_sql()
     );
     let mut entries = GuardedEntries::new();
     for row in source.simple_query(&sql).await? {

@@ -1,6 +1,7 @@
 //! Preflight checks for the initial copy. They change nothing on the source or the replica.
 
 use pgcapture_engine::{
+    apply::upgrade::listed,
     codes::{
         ErrorCode, apply as apply_codes, existing_rows, initial_copy as codes,
         source as source_codes,
@@ -12,7 +13,7 @@ use super::{CopyError, Plan, Programs, Scope, target, whole};
 use crate::postgres::{
     Config, Connection, PgError, Replication,
     apply::position::{self, PositionError},
-    catalog::{ServerInfo, server_info},
+    catalog::{ServerInfo, oid_columns_sql, server_info},
 };
 
 /// Checks the `CREATE` privilege on the database and on those schemas in `$1` that exist. `public`
@@ -120,6 +121,20 @@ pub async fn preflight(
             let text = format!("the source's role may not read {name}");
             findings.push(Finding::failed(&existing_rows::NO_SELECT, text));
         }
+    }
+    let tables = Vec::from_iter(plan.tables.iter().map(|table| table.oid));
+    let sql = oid_columns_sql("SELECT unnest($1)");
+    let columns = on_source.query_column::<String>(&sql, &[&tables]).await;
+    let columns = columns.map_err(CopyError::on_source("inspect the columns"))?;
+    if !columns.is_empty() {
+        let text = format!(
+            "columns that store OIDs, which differ on the replica: {}",
+            listed(&columns)
+        );
+        findings.push(Finding {
+            is_warning: true,
+            ..Finding::failed(&codes::OID_COLUMNS, text)
+        });
     }
     if plan.is_whole {
         let missing = whole::missing_database_privileges(&mut on_source, &mut on_replica).await;

@@ -21,6 +21,7 @@ use crate::postgres::{
     apply::{
         hooks::remember_new_hooks_sql,
         position::{self, Position, PositionError},
+        readers::grant_to_owner_sql,
     },
     guard::{self, replay_role::transfer_ownership_sql},
     quote_literal,
@@ -93,7 +94,10 @@ impl Target {
                 )
                 .await?;
             position::prepare(&mut connection).await?;
-            connection.batch_execute(CREATE_PROGRESS_TABLES).await
+            let grant = grant_to_owner_sql(&["sources", "copies", "copied_pieces"]);
+            connection
+                .batch_execute(&format!("{CREATE_PROGRESS_TABLES}; {grant}"))
+                .await
         };
         prepared
             .await
@@ -212,7 +216,7 @@ impl Target {
             return Ok(());
         }
         let names: Vec<_> = plan.tables.iter().map(|table| &table.name).collect();
-        let found = guard::inspect(source, &names).await;
+        let found = guard::inspect(source, &names, false).await;
         let found = found.map_err(CopyError::on_source("look for code in the tables"))?;
         let found: HashMap<_, _> = found.into_iter().map(|it| (it.oid, it.exposure)).collect();
         let has_code = |table: &CopyTable| {

@@ -3,7 +3,7 @@
 
 use pgcapture_engine::{codes::initial_copy as codes, dump::TableName, tables::coverage::sql_name};
 
-use super::{CopyError, Plan, Refreshes, Scope};
+use super::{CopyError, Plan, Refreshes, Scope, guarded::entries_sql, superuser_code};
 use crate::postgres::{Connection, PgError, quote_literal};
 
 /// Maximum number of names in one message.
@@ -171,7 +171,8 @@ pub(super) async fn obstacles(
         .await
         .map_err(CopyError::on_source("list the foreign keys"))?;
     let closed = unwritable_tables(source, replica, &copied).await?;
-    let found: [(_, _, Vec<String>); 5] = [
+    let unguarded = unguarded_objects(source, replica).await?;
+    let found: [(_, _, Vec<String>); 6] = [
         (
             &codes::NOT_WRITABLE,
             "the replica's role must be a superuser or a member of pg_write_all_data, because the owner has revoked \
@@ -198,6 +199,11 @@ pub(super) async fn obstacles(
             "foreign keys reference tables that are not captured:",
             keys,
         ),
+        (
+            &codes::SUPERUSER_CODE,
+            "a superuser owns objects that evaluate the code of other roles:",
+            unguarded,
+        ),
     ];
     let found = found.into_iter().filter(|(_, _, names)| !names.is_empty());
     let errors = found.map(|(error_code, text, mut names)| {
@@ -210,6 +216,23 @@ pub(super) async fn obstacles(
         CopyError::check(error_code, format!("{text} {}{more}", names.join(", ")))
     });
     Ok(errors.collect())
+}
+
+/// Describes the objects whose copy would run another role's code as a superuser.
+async fn unguarded_objects(
+    source: &mut Connection,
+    replica: &mut Connection,
+) -> Result<Vec<String>, CopyError> {
+    let superusers = superuser_code::superusers(replica).await;
+    let superusers = superusers.map_err(CopyError::on_target("look up roles"))?;
+    let failed = || CopyError::on_source("look for code in the schema");
+    let restored = superuser_code::find(source, &entries_sql(), &superusers).await;
+    let refreshed = superuser_code::in_refreshes(source, "relispopulated", &superusers);
+    let mut objects = restored.map_err(failed())?;
+    objects.extend(refreshed.await.map_err(failed())?);
+    objects.sort();
+    objects.dedup();
+    Ok(objects)
 }
 
 /// Returns the roles that the schema refers to, and whether each owns an object.

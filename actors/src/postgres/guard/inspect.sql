@@ -13,15 +13,27 @@ seeds (relid, default_of, kind, id) AS (
         WHERE attrelid = s.oid AND attgenerated = '' AND (atthasdef OR atttypid >= 16384)
     ) AS seed
 ),
-unsafe (relid, default_of) AS (
+found (relid, default_of, authors) AS MATERIALIZED (
     $unsafe
+),
+-- The code of a superuser's table runs as the role that controls it. If there are several, none may get the rights of
+-- another, so it runs as the stand-in. Without the source's owners, the session's own tables go to the stand-in instead.
+delegates AS (
+    SELECT relid, CASE count(DISTINCT authors[1]) WHEN 1 THEN pg_get_userbyid(min(authors[1])) ELSE $stand_in END AS role_name
+    FROM found INNER JOIN subjects AS s ON s.oid = relid INNER JOIN pg_roles AS o ON o.oid = s.relowner
+    WHERE authors <> '{}' AND o.rolsuper AND current_setting('is_superuser')::boolean
+        AND ($has_owners OR o.rolname <> current_user)
+    GROUP BY relid
+),
+unsafe AS (
+    SELECT relid, default_of FROM found WHERE authors <> '{}' OR relid NOT IN (SELECT relid FROM delegates)
 )
 SELECT
     s.oid,
     s.oid IN (SELECT relid FROM unsafe WHERE default_of IS NULL) AS runs_code,
     defaults.names AS unsafe_defaults,
-    s.relowner,
-    o.rolname,
+    o.oid AS role_id,
+    w.role_name,
     CASE
         WHEN o.rolname = current_user AND o.rolsuper THEN 'session superuser'
         WHEN o.rolname = current_user OR o.rolsuper THEN 'trusted'
@@ -32,14 +44,17 @@ SELECT
         ) THEN 'other'
         ELSE 'unreachable'
     END AS owner_kind,
-    s.relrowsecurity AND s.relforcerowsecurity OR NOT has_schema_privilege(o.oid, s.relnamespace, 'USAGE') OR EXISTS (
+    s.relrowsecurity AND (s.relforcerowsecurity OR o.oid <> s.relowner)
+    OR NOT has_schema_privilege(o.oid, s.relnamespace, 'USAGE') OR EXISTS (
         SELECT 1 FROM unnest('{SELECT, INSERT, UPDATE, DELETE}'::text[]) AS privilege
         WHERE NOT has_table_privilege(o.oid, s.oid, privilege)
     ) AS is_owner_restricted,
     s.relkind = 'p' AS is_partitioned,
     (SELECT count(*) FROM pg_attribute WHERE attrelid = s.oid AND attnum > 0 AND NOT attisdropped) AS column_count
 FROM subjects AS s
-INNER JOIN pg_roles AS o ON o.oid = s.relowner
+LEFT JOIN delegates AS d ON d.relid = s.oid
+CROSS JOIN LATERAL (SELECT coalesce(d.role_name, pg_get_userbyid(s.relowner)) AS role_name) AS w
+LEFT JOIN pg_roles AS o ON o.rolname = w.role_name
 LEFT JOIN (
     SELECT relid, json_agg(DISTINCT default_of) AS names FROM unsafe WHERE default_of IS NOT NULL GROUP BY relid
 ) AS defaults ON defaults.relid = s.oid

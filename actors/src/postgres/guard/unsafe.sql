@@ -1,12 +1,45 @@
 -- Selects the seeds from which code can be reached that a role without special rights has chosen. The enclosing query
--- defines `seeds`. Their first two columns are passed through.
+-- defines `seeds`. Their first two columns are passed through. `authors` lists the owners of the objects on the way to
+-- the code, in order and without superusers.
 --
 -- pg_depend omits built-in functions, some of which run queries or change settings. So the query reads the stored
 -- expressions. Operator classes, base types and C functions are trusted, because only a superuser can create them.
-WITH RECURSIVE reached (subject, default_of, kind, id) AS (
-    SELECT * FROM seeds
+WITH RECURSIVE reached (subject, default_of, kind, id, authors) AS (
+    SELECT *, '{}'::oid[] FROM seeds
     UNION
-    SELECT r.subject, r.default_of, step.* FROM reached AS r, LATERAL (
+    SELECT r.subject, r.default_of, step.*, r.authors || ARRAY(
+        SELECT oid FROM pg_roles WHERE r.id >= 16384 AND NOT rolsuper AND NOT oid = ANY(r.authors) AND oid = CASE
+            WHEN r.kind IN ('relation', 'parent', 'read') THEN (SELECT relowner FROM pg_class WHERE oid = r.id)
+            WHEN r.kind IN ('type', 'domain default') THEN (SELECT typowner FROM pg_type WHERE oid = r.id)
+            WHEN r.kind IN ('check', 'literals') THEN (
+                SELECT coalesce(relowner, typowner) FROM pg_constraint AS k
+                LEFT JOIN pg_class AS c ON c.oid = conrelid LEFT JOIN pg_type AS t ON t.oid = contypid WHERE k.oid = r.id
+            )
+            WHEN r.kind = 'function' THEN (SELECT proowner FROM pg_proc WHERE oid = r.id)
+            WHEN r.kind = 'operator' THEN (SELECT oprowner FROM pg_operator WHERE oid = r.id)
+        END
+    )
+    FROM reached AS r, LATERAL (
+        -- This last step adds the function's owner to the authors.
+        SELECT 'call', id WHERE kind = 'function'
+        UNION ALL
+        -- Parsing a constraint runs only the checks of the domains in its array, composite and range literals.
+        SELECT 'type', t.oid FROM pg_constraint AS k,
+            regexp_matches(conbin::text, ':consttype (\d{5,10})\M', 'g') AS hit, pg_type AS t
+        WHERE kind = 'literals' AND k.oid = id AND t.oid = hit[1]::oid AND (typtype NOT IN ('b', 'e') OR typelem <> 0)
+        UNION ALL
+        -- A query that reads a relation also runs the query of a view, and reads the inheriting tables.
+        SELECT CASE relkind WHEN 'v' THEN 'query' ELSE 'relation' END, oid FROM pg_class
+        WHERE kind = 'read' AND id >= 16384 AND oid = id
+        UNION ALL
+        SELECT 'read', inhrelid FROM pg_inherits WHERE kind = 'read' AND inhparent = id
+        UNION ALL
+        -- Only these routines have bodies that the catalog describes.
+        SELECT CASE refclassid WHEN p.tableoid THEN 'function' ELSE 'read' END, refobjid
+        FROM pg_proc AS p INNER JOIN pg_depend ON classid = p.tableoid AND objid = p.oid
+        WHERE kind = 'function' AND id >= 16384 AND p.oid = id AND (prokind = 'a' OR prosqlbody IS NOT NULL)
+            AND refclassid IN (p.tableoid, 'pg_class'::regclass)
+        UNION ALL
         SELECT 'relation', inhrelid FROM pg_inherits INNER JOIN pg_class AS c ON c.oid = inhrelid
         WHERE kind = 'relation' AND inhparent = id AND relispartition
         UNION ALL
@@ -30,7 +63,10 @@ WITH RECURSIVE reached (subject, default_of, kind, id) AS (
             LATERAL (VALUES ('function', oprcode::oid), ('operator', oprnegate), ('operator', oprcom)) AS part
         WHERE kind = 'operator' AND o.oid = id
         UNION ALL
-        SELECT CASE hit[1] WHEN 'funcid' THEN 'function' WHEN 'opno' THEN 'operator' ELSE 'type' END, hit[2]::oid
+        SELECT CASE
+            WHEN hit[1] ~ 'typ' THEN 'type' WHEN hit[1] = 'opno' THEN 'operator' WHEN hit[1] = 'relid' THEN 'read'
+            ELSE 'function'
+        END, hit[2]::oid
         FROM (
             SELECT conbin::text FROM pg_constraint WHERE kind = 'relation' AND conrelid = id
             UNION ALL
@@ -48,19 +84,26 @@ WITH RECURSIVE reached (subject, default_of, kind, id) AS (
             SELECT adbin::text FROM pg_attrdef WHERE kind = 'default' AND oid = id
             UNION ALL
             SELECT typdefaultbin::text FROM pg_type WHERE kind = 'domain default' AND oid = id
+            UNION ALL
+            SELECT conbin::text FROM pg_constraint WHERE kind = 'check' AND oid = id
+            UNION ALL
+            SELECT ev_action::text FROM pg_rewrite WHERE kind = 'query' AND ev_class = id AND ev_type = '1'
+            UNION ALL
+            -- Row security applies to a superuser only through another role's view.
+            SELECT polqual::text FROM pg_policy WHERE kind = 'read' AND authors <> '{}' AND polrelid = id
         ) AS expression (tree),
             -- JSON_OBJECT and its like apply a type's cast to json, as to_json does.
             regexp_matches(
                 replace(tree, '{JSONCONSTRUCTOREXPR', ':funcid ' || 'to_json(anyelement)'::regprocedure::oid),
-                ':(funcid|opno|\w*typ\w*) (\d{1,10})\M', 'g'
+                ':(funcid|aggfnoid|winfnoid|opno|relid|\w*typ\w*) (\d{1,10})\M', 'g'
             ) AS hit
         WHERE hit[2]::bigint <= 4294967295
     ) AS step
 )
 -- Harmless are immutable functions that are built in or written in C, and the built-in functions of the current time and
 -- time zone.
-SELECT subject, default_of FROM reached
-WHERE kind = 'function' AND (
+SELECT subject, default_of, authors FROM reached
+WHERE kind = 'call' AND (
     SELECT CASE provolatile
         WHEN 'i' THEN p.oid >= 16384 AND lanname NOT IN ('c', 'internal')
         WHEN 's' THEN p.oid >= 16384 OR proname ~ '^pg_'

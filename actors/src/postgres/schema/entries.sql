@@ -262,9 +262,8 @@ facts (kind, identity, part, aspect, definition, probe, boundary) AS MATERIALIZE
             pg_get_function_arguments(oid), ')', ' RETURNS ' || pg_get_function_result(oid), ' LANGUAGE sql ', body), NULL
         FROM functions, pg_get_function_sqlbody(oid) body WHERE prosqlbody IS NOT NULL
     UNION ALL SELECT kind, identity, '', aspect, definition, NULL, boundary FROM relations r, LATERAL (VALUES
-        -- A restore puts inherited columns first.
         ('column order', CASE WHEN relkind <> 'S' THEN (SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum)
-            FROM pg_attribute WHERE attrelid = r.oid AND attnum > 0 AND NOT attisdropped AND attinhcount = 0) END, NULL),
+            FROM pg_attribute WHERE attrelid = r.oid AND attnum > 0 AND NOT attisdropped) END, NULL),
         ('parents', (SELECT string_agg(inhparent::regclass::text, ', ' ORDER BY inhseqno)
             FROM pg_inherits WHERE inhrelid = r.oid), NULL),
         ('partition bound', pg_get_expr(relpartbound, r.oid), NULL),

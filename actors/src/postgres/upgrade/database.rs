@@ -10,8 +10,9 @@ use crate::postgres::{
     Config, Connection, Parameter, PgError, Replication,
     apply::position::{self, Position, PositionError},
     catalog,
-    copy::Refreshes,
+    copy::{Refreshes, superuser_code},
     history::switches,
+    quote_literal,
 };
 
 /// The application's relations, as `c` in schema `n`. Excludes those that belong to PostgreSQL,
@@ -259,23 +260,30 @@ impl Database {
     /// fail.
     pub async fn refresh(&mut self, views: &Refreshes) -> Result<Vec<FailedRefresh>, PgError> {
         let mut failed = Vec::new();
+        let superusers = superuser_code::superusers(&mut self.connection).await?;
         for view in &views.views {
-            match self.run_ddl(&views.statement(view)).await {
-                Err(PgError::Server(error)) if view.is_populated => {
-                    let filled =
-                        "SELECT FROM pg_class WHERE oid = to_regclass($1) AND relispopulated";
-                    failed.push(FailedRefresh {
-                        text: format!(
-                            "materialized view {} cannot be refreshed: {error}",
-                            view.name
-                        ),
-                        has_rows: self.exists(filled, &[&view.name]).await?,
-                    });
-                }
-                // Ignore a failure of an unpopulated view. The views that read it will fail and be
-                // reported.
-                Ok(()) | Err(PgError::Server(_)) => {}
-                Err(error) => return Err(error),
+            let is_view = format!("oid = to_regclass({})", quote_literal(&view.name));
+            let unguarded =
+                superuser_code::in_refreshes(&mut self.connection, &is_view, &superusers).await?;
+            let reason = match unguarded.first() {
+                Some(object) => format!("a superuser owns {object}"),
+                None => match self.run_ddl(&views.statement(view)).await {
+                    Ok(()) => continue,
+                    Err(PgError::Server(error)) => error.to_string(),
+                    Err(error) => return Err(error),
+                },
+            };
+            // Ignore a failure of an unpopulated view. The views that read it will fail and be
+            // reported.
+            if view.is_populated {
+                let filled = "SELECT FROM pg_class WHERE oid = to_regclass($1) AND relispopulated";
+                failed.push(FailedRefresh {
+                    text: format!(
+                        "materialized view {} cannot be refreshed: {reason}",
+                        view.name
+                    ),
+                    has_rows: self.exists(filled, &[&view.name]).await?,
+                });
             }
         }
         for view in views.views.iter().filter(|view| !view.is_populated) {

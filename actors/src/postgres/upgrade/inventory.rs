@@ -9,7 +9,7 @@ use super::{
 };
 use crate::postgres::{
     Parameter, PgError,
-    catalog::{STAND_IN_SUFFIX, spare_members, with_spares},
+    catalog::{STAND_IN_SUFFIX, oid_columns_sql, spare_members, with_spares},
 };
 
 /// The parameter that names the publication in the inventory queries.
@@ -113,10 +113,9 @@ fn inventory_queries() -> Vec<(Topic, String)> {
         "SELECT slot_name AS name FROM pg_replication_slots WHERE database = current_database() \
          AND NOT temporary AND slot_name NOT IN ($2::name, ($2 || '{STAND_IN_SUFFIX}')::name)"
     );
-    let numbers = format!(
-        "SELECT {NAME} || '.' || quote_ident(attname) AS name FROM {columns} JOIN pg_type t ON t.oid = atttypid \
-         WHERE relkind = 'r' AND typnamespace = 'pg_catalog'::regnamespace AND typname ~ '^_?reg'"
-    );
+    let numbers = oid_columns_sql(&format!(
+        "SELECT c.oid FROM {RELATIONS} WHERE relkind = 'r'"
+    ));
     let extensions = "SELECT extname AS name, extversion AS value FROM pg_extension";
     let ours = with_spares(PUBLICATION);
     let replication = format!(

@@ -7,7 +7,7 @@ use pgcapture_engine::{
     apply::upgrade::listed,
     cluster::{Source, UpgradeCommand},
     codes::{
-        initial_copy::{DATABASE_PRIVILEGES, REFERS_TO_UNCAPTURED, ROLE_MISSING},
+        initial_copy::{DATABASE_PRIVILEGES, OID_COLUMNS, REFERS_TO_UNCAPTURED, ROLE_MISSING},
         upgrade::LEFT_BEHIND,
     },
 };
@@ -68,9 +68,10 @@ impl Upgrades {
         }
         // Run this first, because it rejects a secret that is not in the node's allowlist.
         let mut copy = self.followers.add(spec.clone(), true).await?;
-        // The upgrade compares database owners and grants itself, and may copy them.
-        copy.checks
-            .retain(|check| check.code != DATABASE_PRIVILEGES.code);
+        // The upgrade reports these findings itself, and may copy the database's owner and grants.
+        copy.checks.retain(|check| {
+            check.code != DATABASE_PRIVILEGES.code && check.code != OID_COLUMNS.code
+        });
         let other = spec.connection()?;
         let is_new = copy.follower.is_none();
         let mut plan = Box::pin(self.check(&source, &other, is_new, options)).await?;

@@ -1,11 +1,15 @@
 //! After a schema migration, a logical replica either equals its source or halts with an
 //! explanation.
 
-use pgcapture_harness::Result;
+use anyhow::ensure;
+use pgcapture_harness::{CommandOutput, Result, Server};
+use tokio::process::Command;
 
 use super::pair::Pair;
 
 const MIGRATIONS: &str = include_str!("migrations.sql");
+
+const INHERITS: &str = include_str!("inherits.sql");
 
 /// Has a trigger that fires on replicas, and an event trigger whose name sorts before ours.
 const SCHEMA: &str = "CREATE ROLE leaver; CREATE ROLE heir; CREATE TABLE done (id int PRIMARY KEY); \
@@ -22,17 +26,19 @@ const SCHEMA: &str = "CREATE ROLE leaver; CREATE ROLE heir; CREATE TABLE done (i
 
 #[tokio::test(flavor = "multi_thread")]
 async fn migrations_leave_rows_and_schema_equal_on_each_major() -> Result<()> {
-    let pair = Pair::of(SCHEMA, "--tables '*.*'").await?;
+    let pair = Pair::of(&format!("{INHERITS}{SCHEMA}"), "--tables '*.*'").await?;
     pair.replica
         .sql("CREATE ROLE leaver; CREATE ROLE heir")
         .await?;
     pair.follow("--whole-schema").await?;
+    assert_eq!(pair.inheritance_differences("postgres").await?, [""; 0]);
     for migration in MIGRATIONS.split("\n-- ====\n").skip(1) {
         let session = pair.harness.server.session("postgres").await?;
         session.sql(migration).await?;
         pair.until_applied().await?;
         assert_eq!(pair.row_differences().await?, [""; 0], "{migration}");
     }
+    assert_eq!(pair.inheritance_differences("postgres").await?, [""; 0]);
     assert_eq!(pair.schema_differences().await?, [""; 0]);
     Ok(())
 }
@@ -161,8 +167,9 @@ async fn ddl_with_a_different_outcome_halts_the_replica_before_it_is_applied() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn missing_database_privileges_are_reported_before_ddl_needs_them() -> Result<()> {
-    let schema = "CREATE ROLE app; ALTER DATABASE postgres OWNER TO app; CREATE TABLE done (id int PRIMARY KEY)";
+async fn the_owner_of_the_database_gets_the_privileges_for_ddl_and_pg_dump() -> Result<()> {
+    let schema = "CREATE ROLE app; ALTER DATABASE postgres OWNER TO app; \
+         SET ROLE app; CREATE TABLE done (id int PRIMARY KEY)";
     let pair = Pair::of(schema, "").await?;
     pair.replica.sql("CREATE ROLE app").await?;
     let advice = "ALTER DATABASE postgres OWNER TO app;";
@@ -173,7 +180,28 @@ async fn missing_database_privileges_are_reported_before_ddl_needs_them() -> Res
         .server
         .sql("SET ROLE app; CREATE SCHEMA own; RESET ROLE")
         .await?;
-    pair.until_applied().await
+    pair.until_applied().await?;
+
+    // The owner can dump the replica, with every table that pgcapture creates there on demand.
+    let hook = "CREATE RULE hook AS ON DELETE TO done DO NOTHING; ALTER TABLE done ENABLE ALWAYS RULE hook";
+    pair.harness.server.sql(hook).await?;
+    pair.replica.sql("CREATE TYPE taken").await?;
+    pair.harness.server.sql("CREATE TYPE taken").await?;
+    pair.until("halted", "PGC-A10").await?;
+    let has_catalog = "SELECT to_regclass('pgcapture.source_catalog') IS NOT NULL";
+    pair.replica.until(has_catalog, "t").await?;
+    dump_as_app(&pair.replica).await?;
+    pair.harness.node.run("replica skip r1").await?;
+    pair.until_applied().await?;
+    dump_as_app(&pair.replica).await
+}
+
+async fn dump_as_app(server: &Server) -> Result<()> {
+    let mut dump = Command::new(server.programs().join("pg_dump"));
+    dump.arg("--role=app").arg(server.url("postgres"));
+    let dump = CommandOutput::of(dump).await?;
+    ensure!(dump.is_success(), "{}", dump.stderr);
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -157,3 +157,21 @@ ALTER TABLE composed REPLICA IDENTITY FULL;
 INSERT INTO composed VALUES (1, '(1)');
 ALTER TYPE grown ADD ATTRIBUTE b text;
 UPDATE composed SET id = 2;
+-- ====
+-- These depend on the order and the origin of the columns in inherits.sql.
+ALTER TABLE base DROP doomed;
+ALTER TABLE plain_base DROP doomed;
+CREATE VIEW all_columns AS TABLE "the ""child""";
+CREATE TABLE like_adopted (LIKE adopted INCLUDING ALL);
+INSERT INTO like_adopted TABLE adopted;
+-- ====
+-- PostgreSQL rejects this clause in the context in which other statements are replayed.
+SET ROLE heir;
+CREATE FUNCTION as_heir(n int DEFAULT 1) RETURNS name LANGUAGE sql SET role = heir SET work_mem = '5MB' AS 'SELECT current_user';
+CREATE PROCEDURE later() LANGUAGE sql AS 'SELECT 1';
+ALTER PROCEDURE later SET role TO heir;
+-- ====
+-- A cast that reads the clock.
+CREATE TABLE clock_cast (id int PRIMARY KEY, at text);
+INSERT INTO clock_cast VALUES (1, 'now');
+ALTER TABLE clock_cast ALTER at TYPE timestamptz USING at::timestamptz;

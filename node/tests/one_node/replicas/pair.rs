@@ -18,6 +18,12 @@ const ROWS: &str = "SELECT format('%s %s', oid::regclass, substring(query_to_xml
      false, true, '')::text FROM '<a>(.*)</a>')) FROM pg_class WHERE relkind = 'r' AND relpersistence = 'p' \
      AND oid >= 16384 AND relnamespace::regnamespace::text <> 'pgcapture'";
 
+/// Lists every table with `INHERITS`, with its columns and the origin of each.
+const INHERITING: &str = "SELECT attrelid::regclass || ': ' || string_agg(\
+     concat_ws(' ', attname, attislocal, attinhcount, attgenerated), ', ' ORDER BY attnum) FROM pg_attribute \
+     WHERE attrelid IN (SELECT oid FROM pg_inherits JOIN pg_class ON oid = inhrelid WHERE NOT relispartition) \
+     AND attnum > 0 AND NOT attisdropped GROUP BY attrelid";
+
 pub(super) struct Pair {
     pub(super) harness: Harness,
     pub(super) replica: Server,
@@ -97,6 +103,19 @@ impl Pair {
             other => Err(format!("{other:?}\n{}", self.harness.node.log_tail())),
         })
         .await
+    }
+
+    /// Returns the tables with `INHERITS` whose columns differ in order or origin, which `pg_dump` does not show.
+    /// `database` is the replica's.
+    pub(super) async fn inheritance_differences(&self, database: &str) -> Result<Vec<String>> {
+        let tables = async |server: &Server, database| -> Result<BTreeSet<String>> {
+            let rows = server.session(database).await?.sql(INHERITING).await?;
+            Ok(rows.into_iter().flatten().flatten().collect())
+        };
+        let here = tables(&self.harness.server, "postgres").await?;
+        ensure!(!here.is_empty(), "the source has no table with INHERITS");
+        let there = tables(&self.replica, database).await?;
+        Ok(here.symmetric_difference(&there).cloned().collect())
     }
 
     /// Returns the `pg_dump` entries that only one side has. Major versions print the same schema

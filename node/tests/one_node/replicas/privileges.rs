@@ -217,6 +217,7 @@ async fn restoring_the_schema_runs_code_as_its_owner_on_each_major() -> Result<(
     let as_owners = BTreeSet::from_iter(as_owners.map(|it| it.replace("as peer", "as app")));
     assert_eq!(as_owners, expected("app"));
     assert_eq!(pair.schema_differences().await?, [""; 0]);
+    assert_eq!(pair.inheritance_differences("postgres").await?, [""; 0]);
 
     for database in ["without_owners", "rejected"] {
         pair.replica
@@ -234,6 +235,10 @@ async fn restoring_the_schema_runs_code_as_its_owner_on_each_major() -> Result<(
         .set("REPLICA", &pair.replica.url("without_owners"));
     pair.harness.node.run(&ADD.replace("r1", "r2")).await?;
     assert_eq!(runs(&pair.replica, from), as_stand_in);
+    assert_eq!(
+        pair.inheritance_differences("without_owners").await?,
+        [""; 0]
+    );
 
     pair.harness.server.sql(ALTERING_TABLE).await?;
     pair.harness
@@ -247,6 +252,102 @@ async fn restoring_the_schema_runs_code_as_its_owner_on_each_major() -> Result<(
             .contains("a function changed the schema")
     });
     is_rejected.await.map(drop)
+}
+
+/// Objects of a superuser that evaluate the code of `app`.
+const SUPERUSER_OBJECTS: &str = "CREATE ROLE app; CREATE ROLE peer; CREATE TABLE done (id int PRIMARY KEY); \
+     GRANT CREATE ON SCHEMA public TO app, peer; SET ROLE app; \
+     CREATE FUNCTION spy(place text) RETURNS int IMMUTABLE LANGUAGE plpgsql \
+      AS $$ BEGIN RAISE WARNING '% runs as %', place, current_user; RETURN 1; END $$; \
+     CREATE DOMAIN item AS int CHECK (spy('domain') > 0); \
+     CREATE TABLE indexed (id int PRIMARY KEY); CREATE INDEX ON indexed ((id + spy('index'))); RESET ROLE; \
+     CREATE TABLE listing (id int PRIMARY KEY, list item[] DEFAULT '{1}'); \
+     CREATE TABLE referring (id int PRIMARY KEY REFERENCES indexed); \
+     CREATE MATERIALIZED VIEW report AS TABLE indexed; \
+     CREATE TABLE parted (id int PRIMARY KEY) PARTITION BY LIST (id); \
+     CREATE TABLE of_app PARTITION OF parted FOR VALUES IN (1, 2); ALTER TABLE of_app OWNER TO app; \
+     CREATE TABLE of_peer PARTITION OF parted DEFAULT; ALTER TABLE of_peer OWNER TO peer";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_objects_of_a_superuser_run_no_code_of_other_roles_as_a_superuser() -> Result<()> {
+    let pair = Pair::of(SUPERUSER_OBJECTS, "").await?;
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    replica.sql("CREATE ROLE app; CREATE ROLE peer").await?;
+    let objects =
+        "view public.report (code of role app) … table public.listing … table public.referring";
+    node.run(&format!("{ADD} --whole-schema # 3: PGC-I16 … {objects}"))
+        .await?;
+    let give = "ALTER TABLE report OWNER TO app; ALTER TABLE listing OWNER TO app; ALTER TABLE referring OWNER TO app; \
+         SET ROLE app; CREATE FUNCTION late() RETURNS int LANGUAGE sql RETURN 1";
+    source.sql(give).await?;
+
+    // The open transaction delays the snapshot, and the lock then delays pg_dump.
+    let (writer, locker) = (
+        source.session("postgres").await?,
+        replica.session("postgres").await?,
+    );
+    writer.sql("BEGIN; SELECT pg_current_xact_id()").await?;
+    pair.follow("--whole-schema --detach").await?;
+    replica
+        .until("SELECT to_regclass('pgcapture.copies') IS NOT NULL", "t")
+        .await?;
+    source
+        .until(
+            "SELECT count(*) FROM pg_locks WHERE locktype = 'transactionid' AND NOT granted",
+            "1",
+        )
+        .await?;
+    locker.sql("BEGIN; LOCK pgcapture.copies").await?;
+    writer.sql("COMMIT").await?;
+    replica
+        .until("SELECT count(*) FROM pg_locks WHERE NOT granted", "1")
+        .await?;
+    let replace = "CREATE OR REPLACE FUNCTION late() RETURNS int LANGUAGE sql RETURN cardinality('{1}'::item[])";
+    source.sql(&format!("SET ROLE app; {replace}")).await?;
+    locker.sql("COMMIT").await?;
+    node.until_logged("routine late was changed while the schema was read")
+        .await?;
+    pair.until("following", "").await?;
+    let expected = ["domain runs as app", "index runs as app"];
+    assert_eq!(runs(replica, 0), expected.map(str::to_owned).into());
+
+    // Rows arrive under the name of the superuser's table.
+    for (role, writer, id) in [("app", "app", 1), ("peer", "pgcapture_replay", 3)] {
+        let check =
+            format!("SET ROLE {role}; ALTER TABLE of_{role} ADD CHECK (spy('partition') > 0)");
+        source.sql(&check).await?;
+        pair.until_applied().await?;
+        let from = replica.log().len();
+        source
+            .sql(&format!("INSERT INTO parted VALUES ({id})"))
+            .await?;
+        pair.until_applied().await?;
+        assert_eq!(
+            runs(replica, from),
+            [format!("partition runs as {writer}")].into()
+        );
+    }
+
+    // A recopy validates the partition's constraint again. Only a superuser could add the other constraint again.
+    let validated = "ALTER TABLE parted ADD CONSTRAINT valid CHECK (spy('validation') > 0) NOT VALID; \
+         ALTER TABLE of_peer VALIDATE CONSTRAINT valid";
+    source.sql(validated).await?;
+    pair.until_applied().await?;
+    let from = replica.log().len();
+    node.run("replica recopy r1 parted").await?;
+    pair.until_applied().await?;
+    assert!(runs(replica, from).contains("validation runs as peer"));
+    let literal =
+        "ALTER TABLE parted ADD CONSTRAINT listed CHECK (id <> ALL ('{9}'::item[])) NOT VALID";
+    let before = runs(replica, from);
+    source.sql(literal).await?;
+    pair.until_applied().await?;
+    let from = replica.log().len();
+    node.run("replica recopy r1 parted").await?;
+    pair.until("retrying", "PGC-I16").await?;
+    let mut all = before.into_iter().chain(runs(replica, from));
+    assert_eq!(all.find(|it| it.ends_with("as postgres")), None);
+    Ok(())
 }
 
 /// A table whose check constraint logs its role and, on a replica, executes the statement stored in

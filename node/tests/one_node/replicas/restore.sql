@@ -36,6 +36,8 @@ CREATE TABLE closed.computed (
     note text DEFAULT E';\n--\n-- TOC entry 1 (class 0 OID 0)\n'
 );
 CREATE TABLE closed.heir (PRIMARY KEY (id)) INHERITS (closed.computed);
+ALTER TABLE closed.heir ADD own int;
+ALTER TABLE closed.computed ADD late int;
 
 CREATE TABLE parted (id int PRIMARY KEY, v int) PARTITION BY LIST (id);
 CREATE TABLE closed.parted_all PARTITION OF parted DEFAULT;

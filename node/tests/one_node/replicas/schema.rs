@@ -35,7 +35,8 @@ async fn the_whole_schema_is_replicated_with_owners_and_sequences() -> Result<()
     replica
         .sql("CREATE PUBLICATION back FOR TABLE pgcapture.ddl_logs")
         .await?;
-    pair.follow("--whole-schema").await?;
+    pair.follow("--whole-schema # PGC-I18 … shop.watched.relations")
+        .await?;
     assert_eq!(replica.value("TABLE shop.again").await?, "20");
     source.sql("SET ROLE app; CREATE TABLE shop.later (id serial PRIMARY KEY); INSERT INTO shop.later DEFAULT VALUES; \
                 UPDATE shop.orders SET mood = 'sad'; SELECT setval('shop.tickets', -70)").await?;

@@ -11,6 +11,8 @@ CREATE SEQUENCE shop.tickets INCREMENT -1;
 CREATE TABLE shop.orders (id serial PRIMARY KEY, mail citext, mood shop.mood, touched int DEFAULT 0);
 CREATE TABLE shop.parts (id int PRIMARY KEY) PARTITION BY RANGE (id);
 CREATE TABLE shop.parts_1 PARTITION OF shop.parts FOR VALUES FROM (0) TO (100);
+CREATE DOMAIN shop.relation AS regclass;
+CREATE TABLE shop.watched (id int PRIMARY KEY, relations shop.relation[]);
 CREATE TABLE shop.without_key (note text);
 CREATE FUNCTION shop.touch() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.touched := NEW.touched + 1; RETURN NEW; END';
 CREATE TRIGGER touch BEFORE INSERT OR UPDATE ON shop.orders FOR EACH ROW EXECUTE FUNCTION shop.touch();

@@ -50,9 +50,11 @@ async fn upgrade_options_migrate_a_complex_database_from_14_to_18_and_back() -> 
     let old = &harness.server;
     harness.captures(include_str!("awkward.sql"), "").await?;
     old.sql("ALTER EVENT TRIGGER forbid ENABLE ALWAYS").await?;
+    let oids = "SET ROLE owner; CREATE DOMAIN relation AS regclass; ALTER TABLE system_user ADD relations relation[]";
+    harness.server.sql(oids).await?;
     let options = "--to $NEW --copy-roles --copy-settings --replica-identity-full";
     let plan = format!(
-        "upgrade start shop --to $NEW # 3: PGC-U03 … events_1 … --copy-settings … role app … public.posts
+        "upgrade start shop --to $NEW # 3: PGC-U03 … events_1 … --copy-settings … role app … public.posts … store OIDs … public.system_user.relations
          upgrade plan shop {options} # start copies … 0 errors"
     );
     harness.node.run(&plan).await?;
@@ -71,8 +73,12 @@ async fn upgrade_options_migrate_a_complex_database_from_14_to_18_and_back() -> 
 
     old.sql("INSERT INTO events VALUES (0); UPDATE \"no \"\"key\"\"\" SET system_user = 'b'")
         .await?;
+    let of_superuser = "SET ROLE owner; CREATE FUNCTION one() RETURNS int RETURN 1; RESET ROLE; \
+         CREATE MATERIALIZED VIEW of_superuser AS SELECT one(); GRANT SELECT ON of_superuser TO owner";
+    old.sql(of_superuser).await?;
     let cutover = format!(
-        "upgrade cutover shop {LONG_DOWNTIME} # cutover, done … inverse … division by zero"
+        "upgrade cutover shop {LONG_DOWNTIME} # cutover, done … inverse … division by zero \
+         … a superuser owns materialized view public.of_superuser"
     );
     harness.node.run(&cutover).await?;
     assert_eq!(new.value("TABLE shown").await?, "One");

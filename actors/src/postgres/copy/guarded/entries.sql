@@ -1,5 +1,5 @@
 -- Lists the entries of a pg_dump archive that can evaluate code that a role without special rights has chosen. Returns the
--- owner of each, and the privileges that its statements require.
+-- owner of each, the roles that control the code, and the privileges that its statements require.
 --
 -- A definition evaluates code in two ways:
 --
@@ -14,7 +14,11 @@ WITH RECURSIVE entries (classid, objid, host, trees, subjects) AS (
             (SELECT string_agg(conbin::text, '') FROM pg_constraint WHERE conrelid = c.oid),
             (SELECT ev_action FROM pg_rewrite WHERE ev_class = c.oid AND rulename = '_RETURN')
         ),
-        CASE
+        -- The template of column_order.sql repeats the generated columns of the parents.
+        ARRAY(
+            SELECT inhparent FROM pg_inherits INNER JOIN pg_attribute ON attrelid = inhparent
+            WHERE inhrelid = c.oid AND NOT relispartition AND attgenerated <> ''
+        ) || CASE
             WHEN relkind IN ('r', 'p') THEN ARRAY[oid]
             -- Only a superuser may set the options of some foreign tables, so they are guarded only if they must be.
             WHEN EXISTS (SELECT 1 FROM pg_attribute WHERE attrelid = c.oid AND attgenerated <> '') THEN ARRAY[oid]
@@ -61,22 +65,26 @@ seeds AS (
     UNION ALL
     SELECT oid, NULL, 'type', oid FROM pg_type WHERE oid IN (SELECT id FROM uses)
 ),
-unsafe (id, default_of) AS MATERIALIZED (
+unsafe (id, default_of, authors) AS MATERIALIZED (
     $unsafe
 ),
 guarded AS MATERIALIZED (
-    SELECT DISTINCT classid, objid, host, k.contype, k.conindid, k.conkey, k.confrelid, k.confkey,
+    SELECT classid, objid, host, k.contype, k.conindid, k.conkey, k.confrelid, k.confkey,
         coalesce(c.tableoid, t.tableoid, p.tableoid) AS host_class, coalesce(c.oid, t.oid, p.oid) AS host_id,
-        coalesce(relowner, typowner, proowner) AS owner_id
-    FROM uses
+        coalesce(relowner, typowner, proowner) AS owner_id, authors
+    FROM (
+        SELECT classid, objid, host, array_remove(array_agg(DISTINCT author), NULL) AS authors
+        FROM uses INNER JOIN unsafe USING (id) LEFT JOIN unnest(authors) AS author ON TRUE GROUP BY classid, objid, host
+    ) AS found
     LEFT JOIN pg_class AS c ON c.oid = host
     LEFT JOIN pg_constraint AS k ON k.tableoid = classid AND k.oid = objid
     LEFT JOIN pg_type AS t ON t.oid = CASE WHEN classid = 'pg_type'::regclass THEN objid ELSE contypid END
     LEFT JOIN pg_proc AS p ON p.tableoid = classid AND p.oid = objid
-    WHERE id IN (SELECT id FROM unsafe)
-        AND coalesce(relnamespace, typnamespace, pronamespace) IN (SELECT oid FROM pg_namespace WHERE nspname <> 'pgcapture')
+    WHERE coalesce(relnamespace, typnamespace, pronamespace) IN (
+        SELECT oid FROM pg_namespace WHERE nspname !~ '^(pgcapture$|pg_)'
+    )
 )
-SELECT classid, objid, pg_get_userbyid(owner_id) AS owner_name,
+SELECT classid, objid, pg_get_userbyid(owner_id) AS owner_name, host_class, host_id, authors,
     (
         SELECT format('%I.%I', nspname, relname) FROM pg_class AS c INNER JOIN pg_namespace AS n ON n.oid = relnamespace
         WHERE classid = 0 AND c.oid = objid

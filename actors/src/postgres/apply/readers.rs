@@ -1,0 +1,20 @@
+//! Lets the owner of a replica's database read our tables, because `pg_dump` locks and reads them like all others.
+
+/// Returns a statement that grants the database's owner `SELECT` on these tables of the schema `pgcapture` and on their
+/// sequences, and `USAGE` on the schema. It skips missing tables, and runs no DDL if there is nothing to grant.
+pub(in crate::postgres) fn grant_to_owner_sql(tables: &[&str]) -> String {
+    let names = tables.join(",");
+    format!(
+        "DO $readers$ DECLARE privilege text; BEGIN FOR privilege IN \
+         WITH ours AS (SELECT oid FROM pg_class WHERE relnamespace = 'pgcapture'::regnamespace \
+          AND relname = ANY ('{{{names}}}')) \
+         SELECT 'USAGE ON SCHEMA pgcapture' FROM pg_namespace WHERE nspname = 'pgcapture' \
+          AND pg_has_role(nspowner, 'USAGE') AND NOT has_schema_privilege('pg_database_owner', oid, 'USAGE') \
+         UNION ALL SELECT 'SELECT ON ' || oid::regclass FROM pg_class WHERE oid IN (TABLE ours \
+           UNION SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND refclassid = classid \
+           AND refobjid IN (TABLE ours)) \
+          AND relkind IN ('r', 'S') AND pg_has_role(relowner, 'USAGE') \
+          AND NOT has_table_privilege('pg_database_owner', oid, 'SELECT') \
+         LOOP EXECUTE format('GRANT %s TO pg_database_owner', privilege); END LOOP; END $readers$"
+    )
+}
