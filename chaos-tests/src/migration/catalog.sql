@@ -12,9 +12,7 @@ WITH relations AS (
         EXISTS (SELECT FROM pg_index WHERE indrelid = r.oid AND indisprimary) AS has_key,
         EXISTS (
             SELECT FROM pg_constraint WHERE conrelid = r.oid AND contype IN ('p', 'u', 'f') AND NOT connoinherit
-        ) AS has_partition_constraint,
-        -- A first copy may change the column order of these: a limit that docs/replica-limits.md describes.
-        NOT relispartition AND EXISTS (SELECT FROM pg_inherits WHERE inhrelid = r.oid) AS inherits
+        ) AS has_partition_constraint
     FROM relations r WHERE relkind IN ('r', 'p') AND NOT is_temporary
 ), unlocked_tables AS (
     SELECT * FROM tables WHERE table_oid NOT IN (

@@ -65,7 +65,7 @@ CREATE TABLE t{new} (id int CONSTRAINT k{new} PRIMARY KEY, n{new} int);
 INSERT INTO t{new} SELECT g, g FROM generate_series(1, 300, 25) g
 
 -- kind: create-table 2
--- from: roots WHERE NOT inherits
+-- from: roots
 CREATE TABLE {t{new}|IF NOT EXISTS {table}} (LIKE {table} {|INCLUDING ALL|INCLUDING DEFAULTS})
 
 -- kind: create-keyless-table 5
@@ -222,16 +222,15 @@ DROP INDEX CONCURRENTLY {index}
 -- from: tables WHERE NOT is_partitioned
 {ALTER TABLE {table} SET (fillfactor = 70)|COMMENT ON TABLE {table} IS 'it''s; {new}'}
 
--- kind: unlogged 1 exclusive
+-- kind: unlogged 1
 -- from: roots WHERE NOT is_partitioned
--- SET UNLOGGED waits for a transaction that has created a table: a limit that docs/ddl.md describes.
 ALTER TABLE {table} SET UNLOGGED; DELETE FROM {table} WHERE id % 5 = 0; ALTER TABLE {table} SET LOGGED
 
 -- kind: unlogged 1
 CREATE UNLOGGED TABLE t{new} (id int CONSTRAINT k{new} PRIMARY KEY); INSERT INTO t{new} VALUES ({id}); ALTER TABLE t{new} SET LOGGED
 
 -- kind: inheritance 1
--- from: roots WHERE NOT is_partitioned AND NOT inherits AND NOT has_partition_constraint
+-- from: roots WHERE NOT is_partitioned AND NOT has_partition_constraint
 -- Older majors cannot drop the key of a former partition that has inheriting tables.
 CREATE TABLE t{new} (n{new} int, CONSTRAINT k{new} PRIMARY KEY (id)) INHERITS ({table})
 
@@ -314,7 +313,7 @@ CREATE SEQUENCE q{new} {|INCREMENT 5|CACHE 10}; ALTER TABLE {table} ADD v{new} b
 ALTER SEQUENCE {sequence} {RESTART WITH {new}000|INCREMENT 2|RENAME TO q{new}}
 
 -- kind: view 3
--- from: columns WHERE class <> 'i' AND NOT inherits
+-- from: columns WHERE class <> 'i'
 CREATE VIEW w{new} AS SELECT {id, {column}|*} FROM {table} WHERE id > {id}
 
 -- kind: alter-view 3
@@ -422,7 +421,7 @@ ALTER TABLE {table} OWNER TO {{role}|{role}|postgres}
 
 -- kind: grant 4
 -- from: unlocked_tables
--- GRANT waits for a transaction that has dropped the table's key: a limit that docs/ddl.md describes.
+-- GRANT waits for a transaction that has dropped the table's key, as it does without pgcapture from PostgreSQL 18 on.
 {GRANT {SELECT|ALL|INSERT, UPDATE (id)} ON {table} TO {{role}|staff|PUBLIC}|REVOKE {ALL|SELECT} ON {table} FROM {{role}|PUBLIC}}
 
 -- kind: grant 1 exclusive
