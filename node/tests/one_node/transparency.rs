@@ -120,6 +120,27 @@ async fn partitions_stay_writable_and_captured_on_each_major() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn unusual_new_tables_are_captured_from_their_first_row_on_each_major() -> Result<()> {
+    let tables = "CREATE TABLE keyless (id int) PARTITION BY LIST (id); CREATE SCHEMA parts; \
+         CREATE TABLE split (id int PRIMARY KEY) PARTITION BY LIST (id); \
+         CREATE TABLE hidden_1 PARTITION OF split FOR VALUES IN (1); CREATE TABLE split_2 PARTITION OF split FOR VALUES IN (2)";
+    let harness = captured_with(tables, "--tables public.* --exclude public.hidden_*").await?;
+    let (server, consumer) = (&harness.server, harness.consumer().await?);
+    let created = "CREATE TABLE parts.keyed PARTITION OF keyless (PRIMARY KEY (id)) DEFAULT; INSERT INTO keyless VALUES (1); \
+         CREATE TABLE split_3 PARTITION OF split FOR VALUES IN (3); CREATE TABLE hidden_4 PARTITION OF split DEFAULT; \
+         INSERT INTO split VALUES (3), (4); \
+         CREATE TABLE computed (id int, k int GENERATED ALWAYS AS (id) STORED PRIMARY KEY); INSERT INTO computed VALUES (1); \
+         UPDATE computed SET id = 2";
+    server.sql(created).await?;
+    consumer.caught_up(server).await?;
+    let counts = ["keyed", "split_3", "hidden_4", "computed"].map(|it| consumer.rows(it).len());
+    // PostgreSQL 18 would reject the UPDATE, because the publication does not send the key.
+    let computed = if server.major() < 18 { 2 } else { 0 };
+    assert_eq!(counts, [1, 1, 0, computed]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn without_event_triggers_the_stream_reports_missing_earlier_rows() -> Result<()> {
     let harness = captured_with("CREATE TABLE t (id int PRIMARY KEY)", "--ddl off").await?;
     let server = &harness.server;

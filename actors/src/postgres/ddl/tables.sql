@@ -118,9 +118,31 @@ BEGIN
 END
 $function$;
 
+-- Tells whether the patterns of a publication select a table, by its own name or by that of a table above it.
+CREATE OR REPLACE FUNCTION pgcapture.is_selected(id oid, wanting oid)
+RETURNS boolean LANGUAGE plpgsql STABLE AS $function$
+BEGIN
+    RETURN (SELECT coalesce(NOT bool_or(is_excluded), false)
+        FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace, pgcapture.ddl_patterns
+        WHERE c.oid = ANY (pgcapture.with_ancestors(id))
+        AND publication = wanting AND nspname LIKE schema_like AND relname LIKE table_like);
+END
+$function$;
+
+-- Tells whether the node may publish a partition as part of a table above it, which it does if that table is selected and
+-- has a key. If the node has published other partitions of that table instead, it has decided against that.
+CREATE OR REPLACE FUNCTION pgcapture.awaits_ancestor(id oid, wanting oid)
+RETURNS boolean LANGUAGE plpgsql STABLE AS $function$
+BEGIN
+    RETURN EXISTS (SELECT FROM pg_partition_ancestors(id) JOIN pg_index ON indrelid = relid AND indisprimary
+        WHERE relid <> id AND pgcapture.is_selected(indrelid, wanting) AND NOT EXISTS (
+            SELECT FROM pg_inherits JOIN pg_publication_rel ON prrelid = inhrelid WHERE inhparent = relid AND prpubid = wanting));
+END
+$function$;
+
 -- Adds a table to the publications that want it. When other transactions hold a publication and all its spares, the node
--- adds the table later and reports its earlier rows as missing. The node also decides about partitions, tables that have
--- partitions already, and keys with generated columns.
+-- adds the table later and reports its earlier rows as missing. The node also decides about tables that have partitions
+-- already.
 CREATE OR REPLACE FUNCTION pgcapture.publish_table(id oid)
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
@@ -129,15 +151,12 @@ DECLARE
     is_added boolean;
 BEGIN
     FOR wanting IN SELECT pubname, p.oid, relreplident::text AS setting,
-            relispartition OR relkind = 'p' AND (relhassubclass OR relreplident <> 'd') OR EXISTS (
-                SELECT FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY (indkey::int2[])
-                WHERE indrelid = id AND attgenerated <> ''
-                AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END) AS is_for_node
+            relkind = 'p' AND (relhassubclass OR relreplident <> 'd')
+                OR relispartition AND pgcapture.awaits_ancestor(id, p.oid) AS is_for_node
         FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace, pg_publication p
         WHERE c.oid = id AND relkind IN ('r', 'p') AND relpersistence = 'p'
         AND nspname <> 'pgcapture' AND NOT puballtables AND pg_has_role(pubowner, relowner, 'USAGE')
-        AND (SELECT NOT bool_or(is_excluded) FROM pgcapture.ddl_patterns
-            WHERE publication = p.oid AND nspname LIKE schema_like AND relname LIKE table_like)
+        AND p.oid IN (SELECT publication FROM pgcapture.ddl_patterns) AND pgcapture.is_selected(c.oid, p.oid)
         AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = ANY (above) AND pgcapture.main_publication(prpubid) = p.oid)
     LOOP
         is_added := false;
