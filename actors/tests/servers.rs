@@ -62,7 +62,6 @@ mod postgres {
     mod catalog;
     mod catch_up;
     mod login;
-    mod new_slot;
     mod queries;
     mod replication;
     mod shapes;

@@ -304,7 +304,8 @@ impl GapRecovery<'_> {
             Some(position) => position,
             None => {
                 let mut connection = drop_slot(parts, self.config).await?;
-                let created = catalog::create_slot(&mut connection, &parts.spec.slot).await?;
+                let created =
+                    catalog::create_slot(self.config, &mut connection, &parts.spec.slot).await?;
                 self.history.position_of_end(created)
             }
         };

@@ -239,7 +239,7 @@ impl TakeOver<'_> {
     /// before it.
     async fn recreate_slot(&mut self) -> Result<Option<SlotState>, AgentError> {
         let name = self.parts.spec.slot.as_str();
-        catalog::create_slot(&mut self.connection, name).await?;
+        catalog::create_slot(self.config, &mut self.connection, name).await?;
         info!(source = %self.parts.spec.source, slot = name, "recreated the slot, which was missing on the \
              promoted server");
         let mut slot = catalog::slot(&mut self.connection, name).await?;

@@ -22,8 +22,16 @@ mod tables;
 mod types;
 mod waits;
 
+pub(in crate::postgres) use self::{
+    new_slot::enable_failover,
+    schemas::SCHEMAS,
+    slots::{STAND_IN_SUFFIX, current_slot, stand_in_name},
+    spares::{publication_names, spare_members, spares, with_spares},
+    tables::is_key,
+    types::{PARTS, is_bound_to_database, lacks_binary, oid_columns_sql, transcoder},
+};
 pub use self::{
-    new_slot::{create_slot, finish_slot_creation},
+    new_slot::{create_plugin_slot, create_slot},
     owner::{DatabaseIdentity, database_identity, mark_slot_sql, slot_history},
     partitions::{cached_entries, has_had_rows, has_rows_around},
     plan::{DEFAULT_TABLE_PATTERN, SourcePlan, SourceRequest, TablePlan, plan_source, plan_tables},
@@ -50,11 +58,4 @@ pub use self::{
         LongTransaction, OldestTransaction, OpenTransaction, WriteBarrier, long_transactions,
         slot_waits_for,
     },
-};
-pub(in crate::postgres) use self::{
-    schemas::SCHEMAS,
-    slots::{STAND_IN_SUFFIX, current_slot, stand_in_name},
-    spares::{publication_names, spare_members, spares, with_spares},
-    tables::is_key,
-    types::{PARTS, is_bound_to_database, lacks_binary, oid_columns_sql, transcoder},
 };

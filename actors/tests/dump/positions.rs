@@ -58,7 +58,10 @@ async fn is_a_prefix(kind: ReplicaKind, reads: usize) {
         "CREATE PUBLICATION p FOR TABLE t",
     ])
     .await;
-    catalog::create_slot(&mut harness.sql, "s").await.unwrap();
+    let config = harness.source.config("postgres");
+    catalog::create_slot(&config, &mut harness.sql, "s")
+        .await
+        .unwrap();
     harness.catch_up().await;
     let replica = harness.replica(kind).await;
     let request = whole(&table(&replica, "t").await);

@@ -9,7 +9,7 @@ use pgcapture_proto::pgcapture::{Change, field};
 use prost::Message as _;
 
 use super::world::{Harness, names, numbers, pages, plan, read, table, whole};
-use crate::support::server::{V15, V18};
+use crate::support::server::{Address as _, V15, V18};
 
 /// Tables and rows of every kind. Every table has a column `touched`.
 const ZOO: &[&str] = &[
@@ -94,7 +94,10 @@ async fn zoo(harness: &mut Harness, publication: &str) {
     harness
         .run(&["ALTER TABLE root REPLICA IDENTITY FULL", publication])
         .await;
-    catalog::create_slot(&mut harness.sql, "s").await.unwrap();
+    let config = harness.source.config("postgres");
+    catalog::create_slot(&config, &mut harness.sql, "s")
+        .await
+        .unwrap();
 }
 
 /// Runs a no-op update on every row and returns the slot's changes without their old rows.

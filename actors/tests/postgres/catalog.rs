@@ -74,7 +74,7 @@ async fn wal_level_replica_is_reported_by_preflight_and_by_the_server() {
         .unwrap();
     let mut sql = server.connect("postgres").await;
     let problems = catalog::preflight(&mut sql, &request(false)).await.unwrap();
-    let created = catalog::create_slot(&mut sql, "s").await;
+    let created = catalog::create_slot(&server.config("postgres"), &mut sql, "s").await;
     if sql.server_version() >= RAISES_WAL_LEVEL_SINCE {
         assert!(problems.is_empty(), "{problems:?}");
         created.unwrap();
@@ -93,7 +93,7 @@ async fn missing_privileges_slots_and_walsenders_have_their_own_codes() {
     let plain = source.server.config_as("plain", "postgres");
     let error = connect_error(&plain, Replication::Database).await;
     assert_eq!(error.code(), "PGC-S08", "{error}");
-    let error = catalog::create_slot(&mut source.sql, "second")
+    let error = catalog::create_slot(&source.server.config("postgres"), &mut source.sql, "second")
         .await
         .unwrap_err();
     assert_eq!(error.code(), "PGC-S10", "{error}");

@@ -37,7 +37,9 @@ impl Source {
         sql.run("CREATE TABLE t (id int, v text)").await;
         sql.run("CREATE PUBLICATION p FOR TABLE t WITH (publish = 'insert')")
             .await;
-        catalog::create_slot(&mut sql, "s").await.unwrap();
+        catalog::create_slot(&server.config("postgres"), &mut sql, "s")
+            .await
+            .unwrap();
         Self { sql, server }
     }
 

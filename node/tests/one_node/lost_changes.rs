@@ -1,6 +1,8 @@
 //! Changes that PostgreSQL can no longer provide are declared as a gap to operators and consumers,
 //! never silently skipped.
 
+mod new_slot;
+
 use pgcapture_harness::{Capture, Harness, Node, Pulsar, Result, Server, id, until};
 use pgcapture_proto::pgcapture::Gap;
 use rustix::process::Signal;

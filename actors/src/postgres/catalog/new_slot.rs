@@ -1,45 +1,101 @@
 //! Creates a source's replication slot.
+//!
+//! PostgreSQL can overlook a schema change that committed while the creation waited for open
+//! transactions. Decoding from the slot's first restart LSN then silently omits rows. Such a slot must
+//! never be left under the source's name, because a later run could not tell it from a sound one.
 
 use std::time::Duration;
 
-use pgcapture_engine::{codes::source::SLOT_MISSING, decode::plugin::Plugin, lsn::Lsn};
+use pgcapture_engine::{codes::source::NO_FREE_SLOT, decode::plugin::Plugin, lsn::Lsn};
 
 use super::{
     restart_points::create_marker,
     slots::{drop_slot, slot},
-    standbys::safe_on_standbys,
 };
-use crate::postgres::{Connection, PgError, advance_slot, quote_literal};
+use crate::postgres::{
+    Config, Connection, PgError, Replication, advance_slot, quote_ident, quote_literal, row::only,
+    slot_copy::copy_prefix,
+};
 
 /// A slot that waited for no transaction has one record, and perhaps a page header, before its start.
 const IMMEDIATE_BYTES_MAX: u64 = 128;
 
+const ATTEMPTS_MAX: u32 = 5;
+
 /// Each marker outlasts the transactions that were open before it, so two are normally enough.
 const MARKERS_MAX: u32 = 8;
 
-const STANDBY_POLLS_MAX: u32 = 100;
-const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A temporary slot needs a second slot: first for its marker, then for its copy.
+const HAS_TWO_FREE_SLOTS: &str = "SELECT current_setting('max_replication_slots')::int - count(*) >= 2 FROM pg_replication_slots";
 
-/// SQLSTATE when all replication slots are in use.
-const NO_FREE_SLOT: &str = "53400";
+/// The catalog rows that decoding reads, without those of temporary objects.
+const DECODED_ROWS: [&str; 9] = [
+    "pg_class WHERE relpersistence <> 't'",
+    "pg_attribute WHERE attrelid IN (SELECT oid FROM pg_class WHERE relpersistence <> 't')",
+    "pg_index WHERE indrelid IN (SELECT oid FROM pg_class WHERE relpersistence <> 't')",
+    "pg_type WHERE typnamespace IN (SELECT oid FROM pg_namespace WHERE nspname !~ '^pg_')",
+    "pg_namespace WHERE nspname !~ '^pg_'",
+    "pg_inherits",
+    "pg_enum",
+    "pg_publication",
+    "pg_publication_rel",
+];
+
+/// First version with `pg_publication_namespace`.
+const SCHEMAS_SINCE: u32 = 150_000;
+const FAILOVER_SINCE: u32 = 170_000;
+
+const QUERY_CANCELED: &str = "57014";
 
 /// Creates a pgoutput slot and returns its start LSN. On PostgreSQL 17 and later, it is a failover
-/// slot (`FAILOVER`).
+/// slot (`FAILOVER`). `connection` must be a session of `config`.
 ///
 /// # Errors
 ///
 /// [`PgError::Server`] if no slot is free, a privilege is missing, `wal_level` is too low, or the
-/// name is taken.
-pub async fn create_slot(connection: &mut Connection, name: &str) -> Result<Lsn, PgError> {
-    let sql = create_slot_sql(connection.server_version(), name, Plugin::Pgoutput);
-    connection.execute(&sql, &[]).await?;
-    finish_slot_creation(connection, name).await
+/// name is taken. [`PgError::Check`] if DDL overlaps every attempt.
+pub async fn create_slot(
+    config: &Config,
+    connection: &mut Connection,
+    name: &str,
+) -> Result<Lsn, PgError> {
+    create_plugin_slot(config, connection, name, Plugin::Pgoutput).await
+}
+
+/// Like [`create_slot`], for any output plugin.
+pub async fn create_plugin_slot(
+    config: &Config,
+    connection: &mut Connection,
+    name: &str,
+    plugin: Plugin,
+) -> Result<Lsn, PgError> {
+    for _ in 0..ATTEMPTS_MAX {
+        if let Some(start) = create_without_ddl(connection, name, plugin).await? {
+            return Ok(start);
+        }
+        tracing::info!(
+            slot = name,
+            "DDL committed during the creation of the slot; recreating it"
+        );
+        if connection
+            .query_value::<bool>(HAS_TWO_FREE_SLOTS, &[])
+            .await?
+            && let Some(start) = create_by_copy(config, connection, name, plugin).await?
+        {
+            return Ok(start);
+        }
+    }
+    let what = format!(
+        "DDL committed during each of {ATTEMPTS_MAX} attempts to create slot \"{name}\", which could then omit \
+         rows; pause the DDL, or free a second slot"
+    );
+    Err(PgError::check(&NO_FREE_SLOT, what))
 }
 
 /// The name is a literal, because [`super::slot_waits_for`] finds the session by its query text.
 pub(super) fn create_slot_sql(version: u32, name: &str, plugin: Plugin) -> String {
     let (name, plugin) = (quote_literal(name), plugin.as_str());
-    let failover = if version >= 170_000 {
+    let failover = if version >= FAILOVER_SINCE {
         ", failover => true"
     } else {
         ""
@@ -47,78 +103,110 @@ pub(super) fn create_slot_sql(version: u32, name: &str, plugin: Plugin) -> Strin
     format!("SELECT lsn FROM pg_create_logical_replication_slot({name}, '{plugin}'{failover})")
 }
 
-/// Advances a new slot until it restarts after its own creation, and returns its start LSN. Drops
-/// the slot if the server rejects a step.
-///
-/// PostgreSQL can overlook a schema change that committed while the creation waited for open
-/// transactions. Decoding from the slot's first restart LSN then silently omits rows.
-pub async fn finish_slot_creation(connection: &mut Connection, name: &str) -> Result<Lsn, PgError> {
-    let started = advance_past_creation(connection, name).await;
-    if matches!(started, Err(PgError::Server(_)))
-        && let Err(error) = drop_slot(connection, name, false).await
-    {
-        tracing::warn!(slot = name, %error, "cannot drop a slot whose creation failed");
-    }
-    started
+/// Returns an expression whose value changes with every schema change that affects decoding.
+fn fingerprint_sql(version: u32) -> String {
+    let schemas = (version >= SCHEMAS_SINCE).then_some("pg_publication_namespace");
+    let sums = DECODED_ROWS.into_iter().chain(schemas);
+    let sums = sums
+        .map(|rows| format!("(SELECT concat(count(*), ':', sum(xmin::text::int8)) FROM {rows})"));
+    format!("concat_ws(' ', {})", Vec::from_iter(sums).join(", "))
 }
 
-async fn advance_past_creation(connection: &mut Connection, name: &str) -> Result<Lsn, PgError> {
-    let (restart, created) = positions(connection, name).await?;
-    if created.bytes_since(restart) <= IMMEDIATE_BYTES_MAX {
-        return Ok(created);
+/// Creates the slot, but drops it again and returns `None` if DDL committed meanwhile. One request
+/// does both, so the server completes it even if this node dies.
+async fn create_without_ddl(
+    connection: &mut Connection,
+    name: &str,
+    plugin: Plugin,
+) -> Result<Option<Lsn>, PgError> {
+    let version = connection.server_version();
+    let fingerprint = fingerprint_sql(version);
+    let before = format!("SET LOCAL jit = off; SELECT {fingerprint}");
+    let before: String = only(connection.simple_query(&before).await?)?.value()?;
+    let sql = format!(
+        "{}; SET LOCAL client_connection_check_interval = 0; SET LOCAL jit = off; \
+         SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = {}::name \
+         AND CASE WHEN confirmed_flush_lsn - restart_lsn > {IMMEDIATE_BYTES_MAX} THEN {fingerprint} <> {} END",
+        create_slot_sql(version, name, plugin),
+        quote_literal(name),
+        quote_literal(&before)
+    );
+    match connection.simple_query(&sql).await {
+        Ok(rows) => match rows.as_slice() {
+            [created] => created.get("lsn").map(Some),
+            _ => Ok(None),
+        },
+        Err(error) if error.has_sqlstate(QUERY_CANCELED) => {
+            drop_slot(connection, name, false).await?;
+            Err(error)
+        }
+        Err(error) => Err(error),
     }
-    let (mut start, mut reason) = (created, "its restart LSN does not move");
+}
+
+/// Advances a temporary slot until it restarts after its own creation, and then copies it. This works
+/// under continuous DDL. A temporary slot does not wait for standbys, and the server drops it after
+/// an error or a crash. Returns `None` if its restart LSN does not move.
+async fn create_by_copy(
+    config: &Config,
+    connection: &mut Connection,
+    name: &str,
+    plugin: Plugin,
+) -> Result<Option<Lsn>, PgError> {
+    let temporary = format!("{}{}_new", copy_prefix(name), connection.backend_pid());
+    // `slot_waits_for` finds the session by the alias.
+    let create = format!(
+        "SELECT lsn FROM pg_create_logical_replication_slot($1::name, $2::name, true) AS {}",
+        quote_ident(name)
+    );
+    let created: Lsn = connection
+        .query_value(&create, &[&temporary, &plugin.as_str()])
+        .await?;
+    let mut start = None;
     for _ in 0..MARKERS_MAX {
-        let marked = match create_marker(connection, name, Duration::ZERO).await {
-            Err(error) if error.has_sqlstate(NO_FREE_SLOT) => {
-                reason = "no second slot is free";
-                break;
-            }
-            marked => marked?,
-        };
-        if !standbys_reach(connection, name, marked).await? {
-            reason = "a standby in synchronized_standby_slots is down or lags";
+        let marked = create_marker(connection, name, Duration::ZERO).await?;
+        let position = advance_slot(connection, &temporary, marked).await?;
+        let state = slot(connection, &temporary).await?;
+        if state.and_then(|it| it.restart_lsn) >= Some(created) {
+            persist(config, connection, &temporary, name).await?;
+            start = Some(position);
             break;
         }
-        start = advance_slot(connection, name, marked).await?;
-        if positions(connection, name).await?.0 >= created {
-            return Ok(start);
-        }
     }
-    tracing::warn!(
-        slot = name,
-        reason,
-        "cannot advance the new slot past its creation; if DDL ran meanwhile, dump the affected tables"
-    );
+    drop_slot(connection, &temporary, false).await?;
     Ok(start)
 }
 
-/// Advancing a failover slot would wait for the standbys without a limit.
-async fn standbys_reach(
+async fn persist(
+    config: &Config,
     connection: &mut Connection,
+    temporary: &str,
     name: &str,
-    lsn: Lsn,
-) -> Result<bool, PgError> {
-    for _ in 0..STANDBY_POLLS_MAX {
-        if safe_on_standbys(connection, name)
-            .await?
-            .is_none_or(|safe| safe >= lsn)
-        {
-            return Ok(true);
-        }
-        tokio::time::sleep(STANDBY_POLL_INTERVAL).await;
+) -> Result<(), PgError> {
+    let copy = "SELECT FROM pg_copy_logical_replication_slot($1::name, $2::name, false)";
+    connection.execute(copy, &[&temporary, &name]).await?;
+    if connection.server_version() < FAILOVER_SINCE {
+        return Ok(());
     }
-    Ok(false)
+    let enabled = async {
+        let mut walsender = Connection::connect(config, Replication::Database).await?;
+        enable_failover(&mut walsender, name).await
+    };
+    let enabled = enabled.await;
+    if enabled.is_err() {
+        drop_slot(connection, name, false).await?;
+    }
+    enabled
 }
 
-/// Returns the restart LSN and the confirmed LSN.
-async fn positions(connection: &mut Connection, name: &str) -> Result<(Lsn, Lsn), PgError> {
-    let found = slot(connection, name).await?;
-    let found = found.and_then(|it| it.restart_lsn.zip(it.confirmed_flush_lsn));
-    found.ok_or_else(|| {
-        PgError::check(
-            &SLOT_MISSING,
-            format!("slot \"{name}\" was lost during its creation"),
-        )
-    })
+/// A copy of a failover slot is no failover slot, and only a walsender can change that.
+pub(in crate::postgres) async fn enable_failover(
+    walsender: &mut Connection,
+    name: &str,
+) -> Result<(), PgError> {
+    let command = format!(
+        "ALTER_REPLICATION_SLOT {} (FAILOVER true)",
+        quote_ident(name)
+    );
+    walsender.simple_query(&command).await.map(drop)
 }

@@ -384,7 +384,7 @@ impl Database {
     /// applier's rows as new changes.
     pub async fn create_slot(&mut self, slot: &str) -> Result<Lsn, PgError> {
         self.mark().await?;
-        catalog::create_slot(&mut self.connection, slot).await
+        catalog::create_slot(&self.config, &mut self.connection, slot).await
     }
 
     /// Drops the slot if it exists and belongs to this database.

@@ -18,8 +18,8 @@ use crate::{
     failpoint,
     postgres::{
         Config, Connection, PgError, Replication, advance_slot,
-        catalog::{self, stand_in_name},
-        quote_ident, quote_literal,
+        catalog::{self, enable_failover, stand_in_name},
+        quote_literal,
         row::only,
         slot_copy::copy_prefix,
     },
@@ -200,13 +200,4 @@ async fn is_failover(connection: &mut Connection, name: &str) -> Result<Option<b
          WHERE slot_name::text = $1 AND database = current_database()"
     );
     Ok(connection.query_column(&sql, &[&name]).await?.pop())
-}
-
-/// A copy of a failover slot is no failover slot, and only a walsender can change that.
-async fn enable_failover(walsender: &mut Connection, name: &str) -> Result<(), PgError> {
-    let command = format!(
-        "ALTER_REPLICATION_SLOT {} (FAILOVER true)",
-        quote_ident(name)
-    );
-    walsender.simple_query(&command).await.map(drop)
 }

@@ -477,12 +477,13 @@ pub(super) async fn create(
             "setting up a source"
         );
         let run = async {
-            connection.batch_execute(statement).await?;
-            if plan.creates_slot && number == plan.sql.len() {
-                made.slot = Some(&definition.slot);
-                catalog::finish_slot_creation(&mut connection, &definition.slot).await?;
+            if !plan.creates_slot || number < plan.sql.len() {
+                return connection.batch_execute(statement).await;
             }
-            Ok::<_, PgError>(())
+            let (slot, plugin) = (&definition.slot, definition.plugin.unwrap_or_default());
+            catalog::create_plugin_slot(config, &mut connection, slot, plugin)
+                .await
+                .map(drop)
         };
         let error = match stop.run_until_cancelled(run).await {
             Some(Ok(())) => continue,
