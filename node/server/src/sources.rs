@@ -18,13 +18,13 @@ mod error;
 mod existing;
 mod host;
 mod hosted;
+mod idle_wal;
 mod inspect;
 mod login;
 mod logs;
 mod moving;
 mod operations;
 mod options;
-mod paused_wal;
 mod reach;
 mod reader;
 mod recheck;
@@ -67,7 +67,7 @@ use tokio::{sync::watch, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    allowlist::SecretAllowlist, host::Shared, paused_wal::PausedWal, running::Running,
+    allowlist::SecretAllowlist, host::Shared, idle_wal::IdleWal, running::Running,
     slot_waits::SlotWaits,
 };
 pub use self::{
@@ -120,7 +120,7 @@ pub struct Sources {
     /// The retained WAL limit for sources that do not set their own.
     guard: WalGuard,
     running: JobTable<Running>,
-    paused_wal: PausedWal,
+    idle_wal: IdleWal,
     diagnostics: Mutex<BTreeMap<String, Diagnostic>>,
     /// Epochs that an agent has already used, including before this node restarted.
     used_epochs: Mutex<BTreeMap<String, Epoch>>,
@@ -178,7 +178,7 @@ impl Sources {
             },
             guard: agent.wal_guard.with_defaults(),
             running: JobTable::default(),
-            paused_wal: PausedWal::new(),
+            idle_wal: IdleWal::new(),
             diagnostics: Mutex::default(),
             used_epochs: Mutex::new(used),
             report: watch::Sender::default(),

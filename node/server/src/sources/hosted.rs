@@ -32,7 +32,7 @@ use super::{
     Sources,
     error::{diagnostic, propose_diagnostic},
     host::SourceHost,
-    paused_wal::PausedSource,
+    idle_wal::IdleSource,
     running::Running,
 };
 use crate::jobs::{JobKind, JobTable, Runner, Started};
@@ -157,16 +157,16 @@ impl Sources {
         let round = async || {
             tokio::time::sleep(self.limits.probe_interval).await;
             let idle = self.idle_sources();
-            self.paused_wal.measure(&idle, &self.shared.probes).await;
+            self.idle_wal.measure(&idle, &self.shared.probes).await;
         };
         while stop.run_until_cancelled(Box::pin(round())).await.is_some() {}
     }
 
-    fn idle_sources(&self) -> Vec<PausedSource> {
+    fn idle_sources(&self) -> Vec<IdleSource> {
         let state = Arc::clone(&self.consensus.state().borrow());
         let is_idle = |it: &&Source| it.has_database() && self.owns(&state, it) && self.is_idle(it);
         let idle = state.definitions().filter(is_idle);
-        let idle = idle.map(|source| PausedSource {
+        let idle = idle.map(|source| IdleSource {
             name: source.name.clone(),
             slot: source.slot.clone(),
             config: self.connection_of(source),

@@ -57,7 +57,7 @@ impl Sources {
             None => AgentStatus::default(),
         };
         if source.paused || !measures_wal(status.state) {
-            self.paused_wal.add_to(&source.name, &mut status);
+            self.idle_wal.add_to(&source.name, &mut status);
         }
         if status.diagnostic.is_none() {
             status.diagnostic = self.diagnostics().get(&source.name).cloned();
@@ -125,7 +125,7 @@ impl Sources {
             (name.clone(), running.handle.status().borrow().wal_forecast)
         };
         let mut forecasts: BTreeMap<_, _> = running.iter().map(forecast).collect();
-        forecasts.extend(self.paused_wal.forecasts());
+        forecasts.extend(self.idle_wal.forecasts());
         forecasts
     }
 

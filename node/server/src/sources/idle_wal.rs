@@ -26,7 +26,7 @@ use super::error::SourceError;
 const PROBES_MAX: usize = 32;
 
 /// An idle source that this node owns.
-pub(super) struct PausedSource {
+pub(super) struct IdleSource {
     pub(super) name: String,
     pub(super) slot: String,
     pub(super) config: Result<Config, SourceError>,
@@ -36,7 +36,7 @@ pub(super) struct PausedSource {
 
 /// The last measurement of each idle source.
 #[derive(Debug)]
-pub(super) struct PausedWal {
+pub(super) struct IdleWal {
     started: Instant,
     measurements: Mutex<BTreeMap<String, Measurement>>,
 }
@@ -52,7 +52,7 @@ struct Measurement {
     warning: Option<Diagnostic>,
 }
 
-impl PausedWal {
+impl IdleWal {
     pub(super) fn new() -> Self {
         Self {
             started: Instant::now(),
@@ -61,7 +61,7 @@ impl PausedWal {
     }
 
     /// Measures each of `sources` once, and forgets all others.
-    pub(super) async fn measure(&self, sources: &[PausedSource], probes: &Probes) {
+    pub(super) async fn measure(&self, sources: &[IdleSource], probes: &Probes) {
         self.lock()
             .retain(|name, _| sources.iter().any(|it| it.name == *name));
         // Sources of one database share a probe only while it is referenced.
@@ -74,7 +74,7 @@ impl PausedWal {
         drop(shared);
     }
 
-    async fn measure_one(&self, source: &PausedSource, probes: &Probes, since: Instant) {
+    async fn measure_one(&self, source: &IdleSource, probes: &Probes, since: Instant) {
         let slot = read_slot(source, probes, since).await;
         let mut measurements = self.lock();
         let measurement = measurements.entry(source.name.clone()).or_default();
@@ -147,7 +147,7 @@ impl Measurement {
 
 /// Returns the source's slot if it exists, or the reason why its retained WAL is unknown.
 async fn read_slot(
-    source: &PausedSource,
+    source: &IdleSource,
     probes: &Probes,
     since: Instant,
 ) -> Result<Option<SlotState>, String> {
