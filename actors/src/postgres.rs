@@ -29,6 +29,7 @@ mod guard;
 pub mod history;
 pub(crate) mod old_rows;
 mod parameter;
+pub(crate) mod read_guard;
 mod replication;
 mod row;
 mod row_columns;

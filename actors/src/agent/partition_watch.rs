@@ -23,7 +23,7 @@ use super::{
     spec::AgentSpec,
     status::{AgentState, AgentStatus, raise_warning},
 };
-use crate::postgres::{Connection, PgError, catalog};
+use crate::postgres::{Connection, PgError, catalog, read_guard::has_planned_code};
 
 /// Partitions that could not be examined within this time count as affected.
 const PROBES_TIMEOUT: Duration = Duration::from_secs(3);
@@ -114,7 +114,10 @@ async fn is_affected(
         .attached_by_creator
         .filter(|_| has_ddl && !matches!(found, Ok(false)))
     {
-        found = catalog::has_rows_around(connection, &entry.name, xid, command).await;
+        found = match has_planned_code(connection, oid).await {
+            Ok(false) => catalog::has_rows_around(connection, &entry.name, xid, command).await,
+            unexamined => unexamined,
+        };
     }
     if let Err(error @ PgError::Server(_)) = &found {
         debug!(partition = entry.name, %error, "the partition could not be examined");

@@ -1,6 +1,8 @@
 //! The node's sessions never execute objects that another role has planted in `public`, and their
 //! settings never reach the other clients of a pooler.
 
+mod planned_code;
+
 use pgcapture_actors::postgres::{Config, Connection, Replication};
 use pgcapture_harness::{Consumer, Harness, Node, PgBouncer, Result, SOURCE, Server, Session};
 use tokio::{
@@ -176,6 +178,8 @@ async fn a_proxy_that_rewrites_the_cancel_key_needs_no_second_connection() -> Re
             let mut connection = Connection::connect(&config, replication).await?;
             let rows = connection.simple_query("SHOW search_path").await?;
             assert_eq!(rows[0].value::<String>()?, "pg_catalog, pg_temp");
+            let rows = connection.simple_query("SELECT pg_backend_pid()").await?;
+            assert_eq!(rows[0].value::<i32>()?, connection.backend_pid());
             Ok(())
         };
         tokio::try_join!(client, proxy_once(listener, server.port(), dropped))?;

@@ -1,4 +1,4 @@
-//! Error codes `PGC-E20` to `PGC-E40`: reading rows from a dump source.
+//! Error codes `PGC-E20` to `PGC-E40`, and `PGC-E42`: reading rows from a dump source.
 
 use super::ErrorCode;
 
@@ -24,6 +24,7 @@ pub const ALL: &[&ErrorCode] = &[
     &NOT_IN_WAL,
     &REPLICA_TOO_OLD,
     &EXTERNAL_FAILED,
+    &OWNER_CODE,
 ];
 
 pub const REPLICA_UNREACHABLE: ErrorCode = ErrorCode {
@@ -202,4 +203,15 @@ pub const EXTERNAL_FAILED: ErrorCode = ErrorCode {
            agent at AgentURL. One of them is unreachable or has returned an error. The gateway reconnects, \
            and the controller reassigns a failed range. Changes are still delivered.",
     next: "check the address in the message, and that the agent is configured with pulsar2pg and is not lagging",
+};
+
+pub const OWNER_CODE: ErrorCode = ErrorCode {
+    code: "PGC-E42",
+    title: "reading the table could run another role's code with pgcapture's privileges",
+    text: "PostgreSQL may call the functions of an index, a statistics object or a partition key when it plans \
+           a query. pgcapture therefore reads such a table as its owner. The message says why that is not \
+           possible here.",
+    next: "remove the obstacle that the message names; instead of a standby, use the source or a logical \
+           replica as the dump source. Or review the functions, and transfer them to pgcapture's role or a \
+           superuser with ALTER FUNCTION … OWNER TO",
 };

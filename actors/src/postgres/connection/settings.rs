@@ -35,7 +35,7 @@ pub(super) const TEXT_FORMATS: [(&str, &str); 4] = [
 
 /// Disables timeouts that would cancel our statements, and pins defaults that would change their
 /// meaning. A caller that wants a timeout sets it after login.
-const PINNED_SETTINGS: [(&str, &str); 8] = [
+const PINNED_SETTINGS: [(&str, &str); 9] = [
     ("statement_timeout", "0"),
     ("lock_timeout", "0"),
     ("idle_in_transaction_session_timeout", "0"),
@@ -44,6 +44,8 @@ const PINNED_SETTINGS: [(&str, &str); 8] = [
     ("search_path", SEARCH_PATH),
     ("row_security", "on"),
     ("standard_conforming_strings", "on"),
+    // The planner would otherwise evaluate the constant calls in a table's check constraints.
+    ("constraint_exclusion", "off"),
 ];
 
 /// Returns the startup parameters to send in addition to the basic ones.

@@ -6,6 +6,7 @@
 //! - Its table has the same file.
 //! - Its pages have as many rows as were copied.
 //! - None of those rows was written by a transaction that the old snapshot may not have seen.
+//! - Its table has no code that would run when the query for these checks is planned.
 //!
 //! All other pieces are deleted from the replica. A piece's rows have the same `xmin` as its record
 //! in `pgcapture.copied_pieces`, because one transaction wrote both. The finished copy therefore
@@ -22,7 +23,7 @@ use pgcapture_engine::{
 use super::{
     CopyError, CopyTable, Plan, Snapshot, Target, tables::locked_file, target::signature_text,
 };
-use crate::postgres::{Connection, PgError, Row, quote_literal};
+use crate::postgres::{Connection, PgError, quote_literal, read_guard::has_planned_code};
 
 /// Transaction IDs wrap around, so a row's age is meaningless after this many transactions.
 const TRANSACTIONS_MAX: u64 = 1 << 30;
@@ -106,6 +107,10 @@ impl Target {
         let doing = "resume an unfinished copy";
         let notes = copied_pieces(&mut self.connection).await;
         let notes = notes.map_err(CopyError::on_target(doing))?;
+        if notes.is_empty() {
+            return Ok(pieces.to_vec());
+        }
+        let mut inspector = snapshot.connect().await?;
         let mut missing = Vec::new();
         for pieces in pieces.chunk_by(|a, b| a.table == b.table) {
             let Some(table) = pieces.first().and_then(|it| plan.tables.get(it.table)) else {
@@ -115,7 +120,10 @@ impl Target {
             for piece in pieces {
                 let note = notes.get(&(piece.table, piece.pages.first));
                 match note {
-                    Some(note) if is_unchanged(source, snapshot, table, piece, note).await? => {
+                    Some(note)
+                        if is_unchanged(source, &mut inspector, snapshot, table, piece, note)
+                            .await? =>
+                    {
                         keeps_some = true;
                     }
                     Some(_) | None => {
@@ -155,6 +163,7 @@ async fn copied_pieces(
 
 async fn is_unchanged(
     source: &mut Connection,
+    inspector: &mut Connection,
     snapshot: &Snapshot,
     table: &CopyTable,
     piece: &Piece,
@@ -164,21 +173,25 @@ async fn is_unchanged(
     if snapshot.horizon.abs_diff(horizon) > TRANSACTIONS_MAX {
         return Ok(false);
     }
-    // One round trip per piece. The rollback releases the table lock.
-    let sql = format!(
-        "SAVEPOINT piece; {}; SELECT count(*) = {row_count} \
-         AND count(*) FILTER (WHERE age(xmin) BETWEEN 0 AND age('{horizon}'::xid8::xid)) = 0 AS has_same_rows \
-         FROM {}; ROLLBACK TO piece; RELEASE piece",
-        table.lock_sql(),
-        table.rows_sql(piece.pages)
-    );
-    let compare = |rows: Vec<Row>| -> Result<bool, PgError> {
-        match rows.as_slice() {
-            [_, counted] if locked_file(&rows)? == Some(note.file) => counted.get("has_same_rows"),
-            _ => Ok(false),
+    let compared = async {
+        let lock = format!("SAVEPOINT piece; {}", table.lock_sql());
+        let mut is_same = locked_file(&source.simple_query(&lock).await?)? == Some(note.file)
+            && !has_planned_code(inspector, table.oid).await?;
+        if is_same {
+            let sql = format!(
+                "SELECT count(*) = {row_count} \
+                 AND count(*) FILTER (WHERE age(xmin) BETWEEN 0 AND age('{horizon}'::xid8::xid)) = 0 FROM {}",
+                table.rows_sql(piece.pages)
+            );
+            is_same = source.query_value(&sql, &[]).await?;
         }
+        // The rollback releases the table lock.
+        source
+            .batch_execute("ROLLBACK TO piece; RELEASE piece")
+            .await?;
+        Ok::<_, PgError>(is_same)
     };
-    let compared = source.simple_query(&sql).await.and_then(compare);
+    let compared = compared.await;
     compared.map_err(CopyError::on_source(format!("read {}", table.name)))
 }
 

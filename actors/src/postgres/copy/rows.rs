@@ -8,6 +8,7 @@ use pgcapture_engine::{
     apply::{guard::Guard, initial_copy::Piece, muting::Muting},
     codes::initial_copy as codes,
     dump::PageRange,
+    tables::coverage::sql_name,
 };
 use postgres_protocol::message::{backend::Message, frontend};
 
@@ -20,6 +21,7 @@ use crate::postgres::{
         wire::{Wire, parse},
     },
     guard::{self, COPY_TO_STAGE, PORTABLE_TEXT, staging_sql},
+    read_guard,
 };
 
 /// Tag of `CopyData`, in both directions.
@@ -107,6 +109,9 @@ pub(in crate::postgres) async fn copy_pages(
     let reading = || CopyError::on_source(format!("read {name}"));
     let writing = || CopyError::on_target(format!("write {name}"));
     let source = &mut source.wire;
+    let selected = guarded_rows_sql(source, table, pages)
+        .await
+        .map_err(reading())?;
     let begin = format!("{}; {}", snapshot.begin_sql(), table.lock_sql());
     let rows = source.query(&begin).await.map_err(reading())?;
     let Some(file) = locked_file(&rows).map_err(reading())? else {
@@ -118,9 +123,9 @@ pub(in crate::postgres) async fn copy_pages(
         Some((before, _)) => {
             source.query(PORTABLE_TEXT).await.map_err(reading())?;
             target.query(before).await.map_err(writing())?;
-            (table.read_records_sql(pages), COPY_TO_STAGE.to_owned())
+            (table.read_records_sql(&selected), COPY_TO_STAGE.to_owned())
         }
-        None => (table.read_sql(pages), table.write_sql()),
+        None => (table.read_sql(&selected), table.write_sql()),
     };
     begin_writing(target, &write).await.map_err(writing())?;
     let started = copy::begin(source, &read).await;
@@ -143,6 +148,28 @@ pub(in crate::postgres) async fn copy_pages(
         target.query(after).await.map_err(writing())?;
     }
     Ok((file, row_count))
+}
+
+/// Returns the SQL after `FROM` that selects the rows of `pages`, as the table's owner if necessary.
+/// The session must not be in a transaction.
+async fn guarded_rows_sql(
+    source: &mut Wire,
+    table: &CopyTable,
+    pages: PageRange,
+) -> Result<String, PgError> {
+    // Wait for running DDL here, so that it does not commit just after the inspection.
+    let name = sql_name(&table.name);
+    let wait = format!("LOCK TABLE ONLY {name} IN ACCESS SHARE MODE; SELECT");
+    source.query(&wait).await?;
+    let rows = table.rows_sql(pages);
+    let Some(code) = read_guard::inspect(source, table.oid).await? else {
+        return Ok(rows);
+    };
+    let reader = code.reader(&table.name)?;
+    if !code.is_installed {
+        reader.install(source).await?;
+    }
+    Ok(reader.rows_sql(&table.name, &rows))
 }
 
 /// Ends `COPY … FROM STDIN` and returns the number of rows that the server accepted.

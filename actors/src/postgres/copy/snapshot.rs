@@ -25,6 +25,7 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct Snapshot {
     _keeper: Connection,
+    config: Config,
     at: Lsn,
     name: String,
     /// The snapshot's `xmin`: all earlier transactions had ended.
@@ -49,6 +50,7 @@ impl Snapshot {
             Ok(Ok((at, name, horizon))) => Ok(Self {
                 horizon,
                 _keeper: keeper,
+                config,
                 at,
                 name,
             }),
@@ -79,6 +81,12 @@ impl Snapshot {
              SET LOCAL search_path = ''; SET LOCAL row_security = off",
             quote_literal(&self.name)
         )
+    }
+
+    /// Opens a session on the source that does not join the snapshot.
+    pub(in crate::postgres) async fn connect(&self) -> Result<Connection, CopyError> {
+        let connection = Connection::connect(&self.config, Replication::Off).await;
+        connection.map_err(CopyError::on_source("connect"))
     }
 
     /// Connects to the source and begins a transaction in this snapshot.

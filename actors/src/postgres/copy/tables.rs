@@ -74,22 +74,22 @@ impl CopyTable {
             "{} {} {}\n",
             self.oid,
             self.attnums,
-            self.read_sql(ALL_PAGES)
+            self.read_sql(&self.rows_sql(ALL_PAGES))
         )
     }
 
-    pub(super) fn read_sql(&self, pages: PageRange) -> String {
+    /// `rows` is the SQL after `FROM`.
+    pub(super) fn read_sql(&self, rows: &str) -> String {
         format!(
-            "COPY (SELECT {} FROM {}) TO STDOUT (FORMAT {})",
+            "COPY (SELECT {} FROM {rows}) TO STDOUT (FORMAT {})",
             self.columns,
-            self.rows_sql(pages),
             self.format()
         )
     }
 
     /// Like [`Self::read_sql`], but outputs each row as a record in text form.
-    pub(super) fn read_records_sql(&self, pages: PageRange) -> String {
-        let (columns, rows) = (&self.columns, self.rows_sql(pages));
+    pub(super) fn read_records_sql(&self, rows: &str) -> String {
+        let columns = &self.columns;
         format!("COPY (SELECT ROW({columns})::text FROM {rows}) TO STDOUT")
     }
 

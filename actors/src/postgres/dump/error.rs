@@ -114,6 +114,9 @@ pub enum ReadError {
     /// Row-level security would hide rows.
     #[error("row level security applies to table {table}")]
     RowSecurity { table: TableName },
+    /// The table has untrusted code, and cannot be read as its owner.
+    #[error(transparent)]
+    OwnerCode(PgError),
     /// The relation stores no rows of its own.
     #[error("{table} is a {kind}")]
     NoHeap {
@@ -173,6 +176,7 @@ impl ReadError {
             Self::NotPublished { .. } => &codes::NOT_PUBLISHED,
             Self::NoSelect { .. } => &codes::NO_SELECT,
             Self::RowSecurity { .. } => &codes::ROW_SECURITY,
+            Self::OwnerCode(_) => &codes::OWNER_CODE,
             Self::NoHeap { .. } => &codes::NO_HEAP,
             Self::NotInWal { .. } => &codes::NOT_IN_WAL,
             Self::Cancelled { .. } => &codes::READ_CANCELLED,
@@ -206,6 +210,7 @@ impl ReadError {
             | Self::NotPublished { .. }
             | Self::NoSelect { .. }
             | Self::RowSecurity { .. }
+            | Self::OwnerCode(_)
             | Self::NoHeap { .. }
             | Self::NotInWal { .. }
             | Self::RowUnreadable { .. }

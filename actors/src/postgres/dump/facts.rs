@@ -30,6 +30,7 @@ use crate::postgres::{
     PgError, Row,
     catalog::{PARTS, is_key},
     quote_ident,
+    read_guard::OwnerReader,
     row_columns::{format_sql, read_column},
 };
 
@@ -304,7 +305,11 @@ impl Facts {
     /// Returns the range's COPY followed by COMMIT. For a rate-limited range, declares a cursor
     /// instead and disables the idle timeout: the consumer controls the time between fetches, just
     /// as it controls how long a COPY blocks.
-    pub(super) fn statement(&self, request: &RangeRequest) -> String {
+    pub(super) fn statement(
+        &self,
+        request: &RangeRequest,
+        owner_reader: Option<OwnerReader>,
+    ) -> String {
         let mut conditions = Vec::new();
         match request.extent {
             Extent::Pages(pages) => {
@@ -329,7 +334,11 @@ impl Facts {
             conditions => format!(" WHERE {}", conditions.join(" AND ")),
         };
         let (columns, table) = (self.expressions.join(", "), sql_name(&request.heap.name));
-        let rows = format!("SELECT {columns} FROM ONLY {table}{condition}");
+        let mut rows = format!("ONLY {table}{condition}");
+        if let Some(reader) = owner_reader {
+            rows = reader.rows_sql(&request.heap.name, &rows);
+        }
+        let rows = format!("SELECT {columns} FROM {rows}");
         if request.bytes_per_second.is_some() {
             return format!(
                 "SET LOCAL idle_in_transaction_session_timeout = 0; \

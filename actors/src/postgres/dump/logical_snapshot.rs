@@ -13,6 +13,7 @@ use super::{
     position::{PositionAccuracy, Snapshot, missing},
     session::Session,
 };
+use crate::postgres::read_guard::{self, PlannedCode};
 
 /// Initial poll interval while the applier lags.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
@@ -63,11 +64,12 @@ pub(super) async fn logical_snapshot(
     // Lock before taking the snapshot, so that any rewrite of the table has committed before the
     // snapshot.
     let sql = format!(
-        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {}LOCK TABLE ONLY {} IN ACCESS SHARE MODE; {}{}",
+        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {}LOCK TABLE ONLY {} IN ACCESS SHARE MODE; {}{}; {}",
         session.name_for(request.dump),
         sql_name(table),
         facts::queries(request),
-        facts::types_query(request, options)
+        facts::types_query(request, options),
+        read_guard::execute_sql(request.heap.oid)
     );
     let inside = match session.wire.query(&sql).await.map_err(lost) {
         Err(ReadError::Missing { .. }) => return Err(missing(session, request).await),
@@ -84,5 +86,6 @@ pub(super) async fn logical_snapshot(
         accuracy: PositionAccuracy::Exact,
         tries: 1,
         facts: Facts::read(&inside, request, options)?,
+        code: PlannedCode::find(&inside).map_err(lost)?,
     })
 }

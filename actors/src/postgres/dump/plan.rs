@@ -27,6 +27,16 @@ use crate::postgres::{Connection, PgError, Row, catalog::is_key};
 /// How often to check whether a new replica has its copy of the source's catalog.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Describes the rows that belong in partition `h`. A default partition depends on its siblings.
+/// `pg_get_partition_constraintdef` is avoided, because it evaluates the owner's partition key.
+const PARTITION_BOUNDS: &str = "SELECT string_agg(bound, ' ' ORDER BY depth, bound COLLATE \"C\") FROM (\
+     SELECT depth, concat_ws(' ', pg_get_partkeydef(own.inhparent), s.oid = p.oid, pg_get_expr(s.relpartbound, 0)) \
+     FROM pg_partition_ancestors(h.oid) WITH ORDINALITY ancestor (relid, depth) \
+     JOIN pg_class p ON p.oid = relid JOIN pg_inherits own ON own.inhrelid = p.oid \
+     JOIN pg_inherits sibling ON sibling.inhparent = own.inhparent AND (sibling.inhrelid = p.oid \
+       OR p.oid IN (SELECT partdefid FROM pg_partitioned_table WHERE partrelid = own.inhparent)) \
+     JOIN pg_class s ON s.oid = sibling.inhrelid WHERE p.relispartition) bounds (depth, bound)";
+
 /// A heap of the publication.
 struct Candidate {
     name: TableName,
@@ -281,7 +291,7 @@ impl<'a> Catalog<'a> {
         let oids: Vec<u32> = tables.iter().map(|it| it.heap.oid).collect();
         let sql = format!(
             "SELECT h.number - 1 AS table_index, concat_ws(' ', current_setting('server_encoding'), hashtext('byte order'), \
-               regexp_replace(pg_get_partition_constraintdef(h.oid), '[0-9]+''::oid', '', 'g'), \
+               ({PARTITION_BOUNDS}), \
                least(a.atttypid, 16384)) AS signature, a.attname, a.atttypid \
              FROM unnest($1) WITH ORDINALITY h (oid, number) \
              JOIN pg_class c ON c.oid = coalesce(pg_partition_root(h.oid), h.oid) \

@@ -54,7 +54,11 @@ use super::{
     facts::{self, Facts},
     session::Session,
 };
-use crate::postgres::{PgError, Row, row::only};
+use crate::postgres::{
+    PgError, Row,
+    read_guard::{self, PlannedCode},
+    row::only,
+};
 
 /// Maximum attempts to take a snapshot while replay does not advance. Under a load that kept two
 /// cores busy, three in a thousand had not succeeded after five attempts. An inexact snapshot is
@@ -89,6 +93,8 @@ pub(super) struct Snapshot {
     /// The number of snapshots taken to get this one.
     pub(super) tries: u32,
     pub(super) facts: Facts,
+    /// Set if the table must be read as its owner.
+    pub(super) code: Option<PlannedCode>,
 }
 
 const POSITION_COLUMNS: &str = "pg_last_wal_replay_lsn() AS replayed, \
@@ -130,9 +136,10 @@ pub(super) async fn standby_snapshot(
     let snapshot = format!(
         "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; \
          LOCK TABLE ONLY {} IN ACCESS SHARE MODE; \
-         SELECT {POSITION_COLUMNS}; SELECT {POSITION_COLUMNS}; {}",
+         SELECT {POSITION_COLUMNS}; SELECT {POSITION_COLUMNS}; {}; {}",
         sql_name(table),
-        facts::queries(request)
+        facts::queries(request),
+        read_guard::execute_sql(request.heap.oid)
     );
     let mut tries = 0;
     loop {
@@ -176,6 +183,7 @@ pub(super) async fn standby_snapshot(
             accuracy,
             tries,
             facts: Facts::read(&inside, request, options)?,
+            code: PlannedCode::find(&inside).map_err(lost)?,
         });
     }
 }

@@ -36,6 +36,7 @@ use crate::{
             reader::Reader,
             wire::error_in,
         },
+        read_guard::OwnerReader,
     },
 };
 
@@ -98,7 +99,17 @@ impl Replica {
             lease = self.pool().renew(self.options(), lease).await?;
             opened = self.snapshot(&mut lease, &request).await;
         }
-        RangeReader::start(self.clone(), lease, opened?, request).await
+        let mut snapshot = opened?;
+        let reader = snapshot.owner_reader(&request)?;
+        let is_installed = snapshot.code.as_ref().is_some_and(|it| it.is_installed);
+        if let Some(reader) = reader.filter(|_| !is_installed) {
+            let wire = &mut lease.session.wire;
+            let failed = |source| request.while_reading(source);
+            wire.query("ROLLBACK").await.map_err(failed)?;
+            reader.install(wire).await.map_err(failed)?;
+            snapshot = self.snapshot(&mut lease, &request).await?;
+        }
+        RangeReader::start(self.clone(), lease, snapshot, request).await
     }
 
     async fn snapshot(
@@ -118,6 +129,13 @@ impl Replica {
     }
 }
 
+impl Snapshot {
+    fn owner_reader(&self, request: &RangeRequest) -> Result<Option<OwnerReader>, ReadError> {
+        let reader = self.code.as_ref().map(|it| it.reader(&request.heap.name));
+        reader.transpose().map_err(ReadError::OwnerCode)
+    }
+}
+
 impl RangeReader {
     /// Starts the COPY in an open snapshot, or opens the cursor.
     async fn start(
@@ -131,7 +149,8 @@ impl RangeReader {
         let frame_bytes_max = limits.row_bytes_max.saturating_add(FRAME_BYTES_MARGIN);
         wire.inbound.limit_frames(frame_bytes_max);
         let (label, columns) = (&request.heap.label, &snapshot.facts.source_columns());
-        let mut sql = snapshot.facts.statement(&request);
+        let owner_reader = snapshot.owner_reader(&request)?;
+        let mut sql = snapshot.facts.statement(&request, owner_reader);
         let mut transcoder = None;
         if replica.reads_as_stored() {
             let types = catalog::transcoder(&mut wire, AS_STORED).await;

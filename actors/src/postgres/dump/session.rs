@@ -17,7 +17,8 @@ use tokio::{
 
 use super::{ReadError, ReplicaKind, ReplicaOptions, options::ReadLimits};
 use crate::postgres::{
-    Connection, PgError, Replication, Row, connection::wire::Wire, quote_literal, row::only,
+    Connection, PgError, Replication, Row, connection::wire::Wire, quote_literal, read_guard,
+    row::only,
 };
 
 /// Sessions are closed after this much idle time, because dumps are rare.
@@ -317,6 +318,7 @@ fn settings(version: u32, options: &ReplicaOptions) -> String {
         settings.push_str("SET transaction_timeout = 0; ");
     }
     settings.push_str(&super::facts::preparation(version, options));
+    settings.push_str(&read_guard::prepare_sql());
     settings.push_str(IDENTITY);
     settings
 }

@@ -31,7 +31,11 @@ use super::{
     replica::connect,
     session::Session,
 };
-use crate::postgres::{PgError, Row, quote_ident, row::only};
+use crate::postgres::{
+    PgError, Row, quote_ident,
+    read_guard::{self, PlannedCode},
+    row::only,
+};
 
 /// Finds the oldest open write transaction of another session. Every role can see locks, but the
 /// age is NULL without `pg_monitor`.
@@ -78,9 +82,10 @@ async fn take(
     // Slot creation must come first, so the lock is taken after the snapshot. A rewrite in between
     // is detected by comparing the table's current file with its file in the snapshot.
     let inside = format!(
-        "LOCK TABLE ONLY {} IN ACCESS SHARE MODE; {}",
+        "LOCK TABLE ONLY {} IN ACCESS SHARE MODE; {}; {}",
         sql_name(table),
-        facts::queries(request)
+        facts::queries(request),
+        read_guard::execute_sql(request.heap.oid)
     );
     let wire = &mut session.wire;
     // Send nothing after the CREATE: a walsender that is waiting for WAL treats another query as a
@@ -113,6 +118,7 @@ async fn take(
         accuracy: PositionAccuracy::Exact,
         tries: 1,
         facts: Facts::read(&inside, request, options)?,
+        code: PlannedCode::find(&inside).map_err(lost)?,
     })
 }
 

@@ -29,6 +29,7 @@ use crate::postgres::{
     catalog,
     copy::CopyError,
     guard::{self, COPY_TO_STAGE, staging_sql},
+    read_guard::OwnerReader,
     schema::{self, Scope},
 };
 
@@ -40,6 +41,12 @@ const SEND_BYTES: usize = 256 << 10;
 
 /// Tag of `CopyInResponse`: the server is ready for rows.
 const COPY_IN_RESPONSE: u8 = b'G';
+
+/// The result columns of [`Relation::checksums_sql`].
+const CHECKSUM_COLUMNS: &str = "range int8, row_count int8, hash_sum numeric";
+
+/// The result columns of [`Relation::rows_sql`].
+const ROW_COLUMNS: &str = "key_hash int8, row_hash int8, tableoid oid, ctid tid, key text";
 
 /// The result of comparing a table.
 #[derive(Debug)]
@@ -64,6 +71,8 @@ pub(crate) struct Pair {
     muting: Muting,
     /// False during a repair of a replica that lacks the source's owners.
     has_owners: bool,
+    /// Set if the source's locked table must be read as its owner.
+    owner_reader: Option<OwnerReader>,
 }
 
 impl Pair {
@@ -76,6 +85,7 @@ impl Pair {
             hash: Hash::Portable,
             muting: Muting::default(),
             has_owners: true,
+            owner_reader: None,
         };
         let (one, other) = pair.value_of_both::<String>(HASH_PROBE, &[], &[]).await?;
         if one == other {
@@ -195,6 +205,7 @@ impl Pair {
     ) -> Result<BTreeSet<i64>, Stop> {
         let relations = self.lock(table, false).await?;
         let [source, replica] = relations.each_ref().map(Relation::checksums_sql);
+        let source = self.source_query(source, CHECKSUM_COLUMNS);
         // Simple queries, because a guarded table needs several statements.
         let both = tokio::join!(
             self.source.simple_query(READING, &source),
@@ -258,6 +269,7 @@ impl Pair {
         if is_unaltered != (true, true) {
             return Err(Stop::Altered);
         }
+        self.owner_reader = self.source.owner_reader(table).await?;
         let failed = self.replica.failed("look for code in a table");
         let connection = &mut self.replica.connection;
         let is_omitted = |name: &str| inserts && table.columns.iter().all(|it| it != name);
@@ -274,15 +286,23 @@ impl Pair {
         Ok([source, replica])
     }
 
+    /// Makes a query on the source's locked table run as its owner, if necessary.
+    fn source_query(&self, query: String, columns: &str) -> String {
+        match self.owner_reader {
+            Some(reader) => reader.query_sql(&query, columns),
+            None => query,
+        }
+    }
+
     async fn declare(
         &mut self,
         relations: &[Relation<'_>; 2],
         ranges: &BTreeSet<i64>,
     ) -> Result<Merge, CopyError> {
-        let [source, replica] = relations.each_ref().map(|relation| {
-            let query = relation.rows_sql(ranges);
-            relation.run_sql(format!("DECLARE {CURSOR} SCROLL CURSOR FOR {query}"))
-        });
+        let declare = |query: String| format!("DECLARE {CURSOR} SCROLL CURSOR FOR {query}");
+        let [source, replica] = relations;
+        let source = declare(self.source_query(source.rows_sql(ranges), ROW_COLUMNS));
+        let replica = replica.run_sql(declare(replica.rows_sql(ranges)));
         self.execute_both(&source, &replica).await?;
         Ok(Merge::default())
     }
@@ -366,7 +386,10 @@ impl Pair {
         while let Some(rows) = merge.next(&mut self.source, &mut self.replica).await? {
             let conditions = conditions(rows.into_iter().filter_map(|wrong| wrong.source));
             for condition in conditions {
-                let rows = format!("{} WHERE {condition}", source.from);
+                let mut rows = format!("{} WHERE {condition}", source.from);
+                if let Some(reader) = self.owner_reader {
+                    rows = reader.rows_sql(&table.name, &rows);
+                }
                 self.insert(table, replica, &rows).await?;
             }
         }

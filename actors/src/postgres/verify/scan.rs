@@ -79,15 +79,18 @@ impl Scanner {
         schema
             .columns
             .retain(|it| table.published.contains(&it.name));
+        let filter = table.row_filter.as_deref().unwrap_or("true");
+        let mut rows = format!("{} WHERE {filter}", relation.from);
+        if let Some(reader) = self.side.owner_reader(table).await? {
+            rows = reader.rows_sql(name, &rows);
+        }
         Ok(LockedTable {
             schema,
             name: name.clone(),
             columns,
             copy_sql: format!(
-                "COPY (SELECT {} FROM {} WHERE {}) TO STDOUT (FORMAT binary)",
-                expressions.join(", "),
-                relation.from,
-                table.row_filter.as_deref().unwrap_or("true")
+                "COPY (SELECT {} FROM {rows}) TO STDOUT (FORMAT binary)",
+                expressions.join(", ")
             ),
         })
     }

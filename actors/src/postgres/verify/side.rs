@@ -3,11 +3,12 @@
 
 use pgcapture_engine::checkpoint::Checkpoint;
 
-use super::table::Table;
+use super::{stop::Stop, table::Table};
 use crate::postgres::{
     Config, Connection, Parameter, PgError, Replication, Row,
     apply::position,
     copy::{CopyError, Snapshot},
+    read_guard::{self, OwnerReader},
 };
 
 /// Pins the settings that affect how values are printed or parsed, beyond those set at login.
@@ -18,11 +19,17 @@ const CANONICAL: &str = "SET timezone = 'UTC'; SET lc_monetary = 'C'; SET search
 /// later pass.
 const LOCK_TIMEOUT: &str = "30s";
 
+const INSPECTING: &str = "look for code in a table";
+
 /// A session on one of the two databases.
 #[derive(Debug)]
 pub(crate) struct Side {
     pub(super) connection: Connection,
     is_source: bool,
+    /// A second session on the source. It sees the current catalog, as the planner does.
+    inspector: Option<Connection>,
+    /// The readers that `connection` can use.
+    readers: Vec<OwnerReader>,
 }
 
 impl Side {
@@ -32,7 +39,17 @@ impl Side {
         snapshot: &Snapshot,
         parallel: u32,
     ) -> Result<Self, CopyError> {
-        Self::prepare(snapshot.join(config).await?, true, parallel).await
+        let connected = Connection::connect(config, Replication::Off).await;
+        let mut connection = connected.map_err(failed(true, "connect"))?;
+        let readers = read_guard::install_all(&mut connection.wire).await;
+        let readers = readers.map_err(failed(true, INSPECTING))?;
+        let joined = connection.batch_execute(&snapshot.begin_sql()).await;
+        joined.map_err(failed(true, "import the snapshot"))?;
+        Ok(Self {
+            inspector: Some(snapshot.connect().await?),
+            readers,
+            ..Self::prepare(connection, true, parallel).await?
+        })
     }
 
     pub(crate) async fn replica(config: &Config, parallel: u32) -> Result<Self, CopyError> {
@@ -49,6 +66,8 @@ impl Side {
         let mut side = Self {
             connection,
             is_source,
+            inspector: None,
+            readers: Vec::new(),
         };
         // Disable sorting: the planner assumes one group per hash value, and would sort the table
         // to group it.
@@ -71,6 +90,26 @@ impl Side {
         let doing = "list the captured tables";
         let rows = self.query(doing, &sql, &[&publication]).await?;
         Table::all(&rows).map_err(self.failed(doing))
+    }
+
+    /// Returns a reader if a locked table of the source must be read as its owner.
+    pub(super) async fn owner_reader(
+        &mut self,
+        table: &Table,
+    ) -> Result<Option<OwnerReader>, Stop> {
+        let Some(inspector) = &mut self.inspector else {
+            return Ok(None);
+        };
+        let code = read_guard::inspect(&mut inspector.wire, table.oid).await;
+        let Some(code) = code.map_err(self.failed(INSPECTING))? else {
+            return Ok(None);
+        };
+        match code.reader(&table.name) {
+            Ok(reader) if self.readers.contains(&reader) => Ok(Some(reader)),
+            // The table got its code or its owner after the snapshot.
+            Ok(_) => Err(Stop::Altered),
+            Err(error) => Err(Stop::Problem(format!("{}: {error}", error.code()))),
+        }
     }
 
     /// Takes a new snapshot on the replica, and returns the position of change log `id` in it.
