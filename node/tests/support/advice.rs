@@ -12,7 +12,11 @@ const NOUNS: &str = "apply cert cluster config consumer dev doctor dump explain 
 pub(crate) fn commands(text: &str) -> Vec<String> {
     let parts = text.split('`').enumerate();
     let found = parts.flat_map(|(number, part)| {
-        part.split("pgcapture ").skip(1).map(move |rest| {
+        // The default name of a slot ends with the binary's name too.
+        let names = part.match_indices("pgcapture ");
+        let names = names.filter(move |(at, _)| !part[..*at].ends_with('_'));
+        names.map(move |(at, name)| {
+            let rest = &part[at + name.len()..];
             let stops = [";", ", ", ")", "\n", ". ", "  "].map(|stop| rest.find(stop));
             let end = stops
                 .into_iter()

@@ -1,11 +1,15 @@
 //! `limits.memory` holds under stalled and lagging consumers, and every consumer that reads gets
 //! all its rows.
 //!
-//! `PGCAPTURE_MEMORY_FULL=1` runs the sizes that `docs/memory.md` reports.
+//! `PGCAPTURE_MEMORY_FULL=1` runs the sizes that `docs/memory.md` reports. `PGCAPTURE_MEMORY_CONSUMERS`
+//! sets the number of consumers that catch up.
 
 mod large_rows;
 
-use std::time::Duration;
+use std::{
+    cell::Cell,
+    time::{Duration, Instant},
+};
 
 use futures_util::future::try_join_all;
 use pgcapture_harness::{
@@ -227,7 +231,9 @@ async fn many_consumers_catch_up_within_the_limit() -> Result<()> {
 
     // Without credit, every session is open before the first one reads.
     let mut consumers = Vec::new();
-    for connection in 0..sized(500, 5_000) / STREAMS {
+    let count = std::env::var("PGCAPTURE_MEMORY_CONSUMERS");
+    let count = count.map_or(Ok(sized(500, 5_000)), |it| it.parse())?;
+    for connection in 0..count / STREAMS {
         let channel = node.channel()?;
         let opening = (0..STREAMS).map(async |stream| {
             let uri = format!("shop/lagging-{connection}-{stream}");
@@ -246,6 +252,7 @@ async fn many_consumers_catch_up_within_the_limit() -> Result<()> {
             until_held(node, consumers.len()).await?;
         }
     }
+    let (started, finished) = (Instant::now(), Cell::new(0));
     let reading = consumers
         .into_iter()
         .map(async |(uri, start, ids, channel, consumer)| {
@@ -253,6 +260,13 @@ async fn many_consumers_catch_up_within_the_limit() -> Result<()> {
             consumer.send(Type::Credit(Credit { messages })).await?;
             let read = continue_until(consumer, channel, &uri, start, *ids.end()).await?;
             assert!(read.into_iter().eq(ids), "{uri}");
+            // A run that is stopped early still shows how far it came.
+            finished.set(finished.get() + 1);
+            if finished.get() % WAVE == 0 {
+                let (done, took, peak) =
+                    (finished.get(), started.elapsed(), node.peak_rss()? >> 20);
+                println!("{done} consumers finished after {took:.0?}, peak {peak} MiB");
+            }
             Result::<u32>::Ok(messages)
         });
     let rows: u32 = try_join_all(reading).await?.into_iter().sum();
