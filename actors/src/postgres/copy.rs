@@ -11,6 +11,7 @@
 
 mod archive;
 mod bin_dirs;
+mod code_entries;
 mod column_order;
 mod error;
 mod guarded;

@@ -8,14 +8,13 @@ use pgcapture_engine::{
     codes::initial_copy as codes,
 };
 
-use super::{CopyError, Plan, Target};
+use super::{CopyError, Plan, Target, code_entries::entries_sql};
 use crate::postgres::{
     Connection, PgError,
     guard::{self, replay_role::REPLAY_ROLE},
     quote_literal,
 };
 
-const ENTRIES: &str = include_str!("guarded/entries.sql");
 const CHANGED: &str = include_str!("guarded/changed.sql");
 const INSTALL: &str = include_str!("guarded/install.sql");
 const UNINSTALL: &str = "CALL pg_temp.pgcapture_end_restore(); DISCARD TEMP";
@@ -111,11 +110,6 @@ impl Target {
         }
         Ok(entries)
     }
-}
-
-/// Returns the query for the entries that evaluate code.
-pub(super) fn entries_sql() -> String {
-    ENTRIES.replace("$unsafe", guard::UNSAFE)
 }
 
 /// Describes an object of the plan that has changed since the snapshot.

@@ -3,7 +3,7 @@
 
 use pgcapture_engine::{codes::initial_copy as codes, dump::TableName, tables::coverage::sql_name};
 
-use super::{CopyError, Plan, Refreshes, Scope, guarded::entries_sql, superuser_code};
+use super::{CopyError, Plan, Refreshes, Scope, code_entries::entries_sql, superuser_code};
 use crate::postgres::{Connection, PgError, quote_literal};
 
 /// Maximum number of names in one message.
