@@ -30,13 +30,14 @@ impl Node<'_> {
 
     fn value(&self, is_untrusted: bool) -> Value {
         let first = self.arguments.first().copied().unwrap_or(Value::Unknown);
-        match self.tag {
+        // PostgreSQL 14 writes three of these tags without `EXPR`.
+        match self.tag.trim_end_matches("EXPR") {
             "VAR" => Value::Variable,
             "CONST" if !self.is_null => Value::Constant,
-            "RELABELTYPE" | "COLLATEEXPR" | "NAMEDARGEXPR" | "COALESCEEXPR" => first,
-            "COERCEVIAIO" | "FIELDSELECT" | "ARRAYEXPR" if self.has_variable() => Value::Variable,
+            "RELABELTYPE" | "COLLATE" | "NAMEDARG" | "COALESCE" => first,
+            "COERCEVIAIO" | "FIELDSELECT" | "ARRAY" if self.has_variable() => Value::Variable,
             // A strict function of NULL is NULL, and an inlined function may ignore its arguments.
-            "FUNCEXPR" | "OPEXPR"
+            "FUNC" | "OP"
                 if self.has_variable()
                     && !self.arguments.contains(&Value::Unknown)
                     && !is_untrusted =>
