@@ -101,11 +101,11 @@ WITH RECURSIVE reached (subject, default_of, kind, id, authors) AS (
     ) AS step
 )
 -- Harmless are immutable functions that are built in or written in C, and the built-in functions of the current time and
--- time zone.
+-- time zone. The exception is satisfies_hash_partition, which evaluates the partition key of any table.
 SELECT subject, default_of, authors FROM reached
 WHERE kind = 'call' AND (
     SELECT CASE provolatile
-        WHEN 'i' THEN p.oid >= 16384 AND lanname NOT IN ('c', 'internal')
+        WHEN 'i' THEN p.oid >= 16384 AND lanname NOT IN ('c', 'internal') OR proname = 'satisfies_hash_partition'
         WHEN 's' THEN p.oid >= 16384 OR proname ~ '^pg_'
             OR array_position(prorettype || proargtypes::oid[], 'timestamptz'::regtype::oid) IS NULL
         ELSE TRUE

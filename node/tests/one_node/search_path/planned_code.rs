@@ -12,12 +12,13 @@ use crate::one_node::dumps::{finished, replica, start_dump};
 const SCHEMA: &str = include_str!("planned_code.sql");
 
 /// The places in [`SCHEMA`] whose code runs when a query on a table without partitions is planned.
-const SITES: [&str; 12] = [
+const SITES: [&str; 13] = [
     "cast",
     "default",
     "domain",
     "dropped argument",
     "folded",
+    "hash key",
     "hidden",
     "index",
     "inlined",
@@ -28,7 +29,7 @@ const SITES: [&str; 12] = [
 ];
 
 const ORDINARY_ROWS: i64 = 6;
-const RISKY_ROWS: i64 = 26;
+const RISKY_ROWS: i64 = 28;
 
 /// Returns which code ran as which role since byte `from` of the server's log, and advances `from`.
 fn runs(server: &Server, from: &mut usize) -> BTreeSet<String> {
@@ -101,8 +102,12 @@ async fn check_replica(harness: &Harness, replica: &Server) -> Result<()> {
     let damage =
         "DELETE FROM risky.indexed WHERE id = 1; UPDATE risky.keyed SET id = 7 WHERE id = 2";
     replica.sql(damage).await?;
+    let mut replica_from = replica.log().len();
     node.run("replica verify r2 --repair # 2 repaired").await?;
     assert_eq!(runs(server, &mut from), as_owner(&[]), "repair");
+    let mut on_replica = runs(replica, &mut replica_from);
+    on_replica.retain(|run| !run.ends_with(" as app"));
+    assert_eq!(on_replica, BTreeSet::new(), "repair");
     Ok(())
 }
 
@@ -132,7 +137,7 @@ async fn planning_a_read_runs_code_only_as_its_owner_on_each_major() -> Result<(
     server.sql(reader).await?;
     let url = url.replace("postgres@", "reader@");
     let (row_count, problems) = scan(&url).await?;
-    assert_eq!((row_count, problems.len()), (ORDINARY_ROWS, 13));
+    assert_eq!((row_count, problems.len()), (ORDINARY_ROWS, 15));
     assert!(
         problems[0].contains("not a member of its owner app"),
         "{problems:?}"

@@ -33,6 +33,7 @@ CREATE DOMAIN lib.positive AS int CHECK (value >= lib.spy('domain', 0));
 CREATE TYPE lib.mood AS ENUM ('calm');
 CREATE FUNCTION lib.label(lib.mood) RETURNS text IMMUTABLE STRICT LANGUAGE sql RETURN lib.spy('cast', 1)::text;
 CREATE CAST (lib.mood AS text) WITH FUNCTION lib.label;
+CREATE TABLE lib.hashed (id int) PARTITION BY HASH ((id + lib.spy('hash key', 1)));
 
 DO $$
 DECLARE
@@ -52,6 +53,7 @@ BEGIN
         ('risky.defaulted', 'CREATE INDEX ON %s (lib.defaulted(v))'),
         ('risky.coerced', 'CREATE INDEX ON %s ((v::lib.positive))'),
         ('risky.casted', 'CREATE STATISTICS lib.casted ON (v::text || ''calm''::lib.mood) FROM %s'),
+        ('risky.hashing', 'CREATE INDEX ON %s (v) WHERE satisfies_hash_partition(''lib.hashed''::regclass, 2, 0, 1)'),
         ('ordinary.called', 'CREATE INDEX ON %s (lib.spy(''row'', abs(v) + 1)) WHERE lib.spy(''row'', coalesce(v, 0)) > 0'),
         ('ordinary.wrapped', 'CREATE INDEX ON %s (lib.plain(lower(v::text)), lib.twice(v))'),
         ('ordinary.checked', 'ALTER TABLE %s ADD CHECK (v >= lib.spy(''check'', 0))')
