@@ -18,8 +18,8 @@ pub trait Upstream: Debug + Send + Sync {
     /// Fails if the source's current address is unknown.
     fn config(&self) -> Result<Config, PgError>;
 
-    /// Returns the name of the source's publication.
-    fn publication(&self) -> &str;
+    /// Returns the name of the source's current publication.
+    fn publication(&self) -> String;
 
     /// Converts an LSN of the source server to a change log position.
     fn position(&self, at: Lsn) -> Lsn;

@@ -384,7 +384,7 @@ impl Writer<'_> {
     async fn transfer_ownership(&mut self, mut relations: Vec<TableName>) -> Result<(), Abort> {
         if let Some(upstream) = &self.options.upstream {
             let mut source = upstream.connect().await?;
-            let (_, tables) = published_tables(&mut source, upstream.publication()).await?;
+            let (_, tables) = published_tables(&mut source, &upstream.publication()).await?;
             relations.extend(tables.into_iter().map(|table| table.name));
         }
         self.session.transfer_to_replay_role(&relations).await?;

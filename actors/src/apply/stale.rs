@@ -25,6 +25,7 @@ use super::writer::{Abort, Writer};
 use crate::postgres::{
     ServerError,
     apply::Refill,
+    catalog::may_share_source,
     ddl::{may_have_truncated, notices_since, unwatched_membership},
 };
 
@@ -77,7 +78,7 @@ impl Writer<'_> {
         }
         let mut source = upstream.connect().await?;
         let since = self.position.commit_time;
-        if may_have_truncated(&mut source, upstream.publication(), since).await? {
+        if may_have_truncated(&mut source, &upstream.publication(), since).await? {
             self.mark_stale(&partition).await?;
         }
         Ok(())
@@ -102,9 +103,18 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn concerns(&self, stale: &StaleTable) -> bool {
-        let mut upstream = self.options.upstream.iter();
-        stale.publication.is_empty() || upstream.all(|it| it.publication() == stale.publication)
+    /// Returns whether a report is meant for this source. Around a switch of the source's publication,
+    /// it may name the other one.
+    async fn concerns(&self, stale: &StaleTable) -> Result<bool, Abort> {
+        let Some(upstream) = &self.options.upstream else {
+            return Ok(true);
+        };
+        let current = upstream.publication();
+        if stale.publication.is_empty() || stale.publication == current {
+            return Ok(true);
+        }
+        let mut source = upstream.connect().await?;
+        Ok(may_share_source(&mut source, &current, &stale.publication).await?)
     }
 
     /// Handles a stale-table notice from the source's event triggers. A table that joins the
@@ -114,11 +124,12 @@ impl Writer<'_> {
         at: Checkpoint,
         stale: &StaleTable,
     ) -> Result<(), Abort> {
-        if !self.concerns(stale) {
+        if !self.concerns(stale).await? {
             return Ok(());
         }
         let name = &stale.name;
-        if !stale.publication.is_empty() && self.options.upstream.is_some() {
+        let mut upstream = self.options.upstream.iter();
+        if upstream.any(|it| it.publication() == stale.publication) {
             self.flush_and_wait().await?;
             let table = self.session.describe(&name.schema, &name.table).await?;
             if table.is_none() {
@@ -141,7 +152,10 @@ impl Writer<'_> {
         at: Checkpoint,
         stale: &StaleTable,
     ) -> Result<(), Abort> {
-        if !self.concerns(stale) {
+        // Any role could name a publication that does not exist, so only the current one counts.
+        let mut upstream = self.options.upstream.iter();
+        if !stale.publication.is_empty() && upstream.any(|it| it.publication() != stale.publication)
+        {
             return Ok(());
         }
         let mut membership = None;
@@ -149,10 +163,10 @@ impl Writer<'_> {
             && self.notices_since.is_none()
         {
             let mut source = upstream.connect().await?;
-            let since = notices_since(&mut source, upstream.publication()).await?;
+            let since = notices_since(&mut source, &upstream.publication()).await?;
             self.notices_since = since.map(|since| upstream.position(since));
             membership =
-                unwatched_membership(&mut source, upstream.publication(), &stale.name).await?;
+                unwatched_membership(&mut source, &upstream.publication(), &stale.name).await?;
         }
         if self.notices_since.is_some_and(|since| since <= at.lsn) {
             return Ok(());
@@ -188,7 +202,7 @@ impl Writer<'_> {
             return Ok(None);
         };
         let config = upstream.config()?;
-        let refill = Box::pin(Refill::take(&config, upstream.publication())).await?;
+        let refill = Box::pin(Refill::take(&config, &upstream.publication())).await?;
         Ok(Some((upstream.position(refill.at()), refill)))
     }
 }

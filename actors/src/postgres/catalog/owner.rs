@@ -6,6 +6,19 @@ use pgcapture_engine::slot::mark::{SlotHistory, SlotMark};
 use super::server::system_identifier;
 use crate::postgres::{Connection, PgError, quote_ident, quote_literal};
 
+/// Returns whether the publication `other` may belong, or have belonged, to the source that reads `publication`: it has
+/// the same mark, or no longer exists.
+pub async fn may_share_source(
+    connection: &mut Connection,
+    publication: &str,
+    other: &str,
+) -> Result<bool, PgError> {
+    let sql = "SELECT NOT EXISTS (SELECT FROM pg_publication p, pg_publication other WHERE p.pubname = $1::name \
+               AND other.pubname = $2::name \
+               AND (obj_description(p.oid, 'pg_publication') = obj_description(other.oid, 'pg_publication')) IS NOT TRUE)";
+    connection.query_value(sql, &[&publication, &other]).await
+}
+
 /// Returns the database's evidence of earlier readers of a slot.
 pub async fn slot_history(
     connection: &mut Connection,

@@ -155,7 +155,13 @@ pub(super) async fn run(global: &Global, args: SetArgs) -> Result<(), Failure> {
         reported.push_str(&checks.lines());
     }
     reported.push_str(&output::bullets(&response.changes));
-    reported.push_str(&output::bullets(&response.sql));
+    reported.push_str(&output::bullets(&Vec::from_iter(
+        response
+            .sql
+            .iter()
+            .flat_map(|it| it.lines())
+            .map(str::to_owned),
+    )));
     if response.changes.is_empty() {
         reported.push_str("nothing to change: the source already has these settings\n");
     }

@@ -27,6 +27,7 @@ const SEQUENCE_SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct FollowedSource {
     pub(super) name: String,
+    /// The publication at the start, which counts only once the source is removed.
     pub(super) publication: String,
     pub(super) sources: Arc<Sources>,
     pub(super) consensus: Arc<dyn Consensus>,
@@ -41,8 +42,12 @@ impl Upstream for FollowedSource {
         config.map_err(|error| PgError::check(error.error_code(), error.to_string()))
     }
 
-    fn publication(&self) -> &str {
-        &self.publication
+    fn publication(&self) -> String {
+        let source = self.sources.get(&self.name);
+        source.map_or_else(
+            |_removed| self.publication.clone(),
+            |source| source.publication,
+        )
     }
 
     fn position(&self, at: Lsn) -> Lsn {

@@ -4,7 +4,7 @@
 //! new publication must therefore be older than all unread WAL. Otherwise, servers up to version 17
 //! fail permanently at changes that predate it, and later versions skip those changes.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use pgcapture_actors::postgres::{
     Connection, PgError,
@@ -19,7 +19,9 @@ use pgcapture_engine::{
     codes::{node, source as codes},
     lsn::Lsn,
     slot::mark::SlotMark,
-    tables::coverage::{TableSpec, changes, create_publication, evaluate},
+    tables::coverage::{
+        Coverage, Publication, Table, TableSpec, changes, create_publication, evaluate,
+    },
 };
 use tokio::time::{Instant, sleep};
 
@@ -59,18 +61,9 @@ impl Sources {
         let mut is_ours = before.owns_publication;
         match &found {
             None => {
-                let add: Vec<_> = coverage.addable().cloned().collect();
-                if ddl_capture(connection, &before.publication)
-                    .await?
-                    .is_current()
-                    && selection_of_slot(connection, &after.slot).await?.is_none()
-                {
-                    self.plan_spares(connection, name, plan).await?;
-                }
-                plan.sql.push(create_publication(name, &add));
-                let mark = self.slot_mark(&after.slot, false);
-                let mark = mark_slot_sql(name, &mark);
-                plan.sql.push(unrecorded(connection, mark).await?);
+                coverage = self
+                    .plan_creation(before, after, connection, &tables, plan)
+                    .await?;
                 is_ours = true;
             }
             Some(found) => {
@@ -117,6 +110,53 @@ impl Sources {
         Ok(is_ours)
     }
 
+    /// Plans a publication that replaces the source's. Returns its coverage before it has tables.
+    async fn plan_creation(
+        &self,
+        before: &Source,
+        after: &Source,
+        connection: &mut Connection,
+        tables: &[Table],
+        plan: &mut SourcePlan,
+    ) -> Result<Coverage, PgError> {
+        let (name, spec) = (
+            &after.publication,
+            TableSpec::new(&after.tables, &after.exclude),
+        );
+        // Some tables can be published only together with their generated columns.
+        let old = catalog::publication(connection, &before.publication).await?;
+        let like_old = old.filter(|it| it.generated).map(|old| Publication {
+            name: name.clone(),
+            all_tables: false,
+            updates: true,
+            members: BTreeSet::new(),
+            schemas: BTreeSet::new(),
+            ..old
+        });
+        let coverage = evaluate(like_old.as_ref(), &spec, tables);
+        let add: Vec<_> = coverage.addable().cloned().collect();
+        // These run in one transaction, so that the event triggers look after the publication from the start.
+        let mut statements = vec![create_publication(name, &add)];
+        if like_old.is_some() {
+            let name = quote_ident(name);
+            statements.push(format!(
+                "ALTER PUBLICATION {name} SET (publish_generated_columns = stored)"
+            ));
+        }
+        if ddl_capture(connection, &before.publication)
+            .await?
+            .is_current()
+            && selection_of_slot(connection, &after.slot).await?.is_none()
+        {
+            self.plan_spares(connection, name, plan).await?;
+            statements.push(set_patterns_sql(name, Some(&spec)));
+        }
+        plan.sql.push(statements.join("; "));
+        let mark = mark_slot_sql(name, &self.slot_mark(&after.slot, false));
+        plan.sql.push(unrecorded(connection, mark).await?);
+        Ok(coverage)
+    }
+
     /// Commits the change of tables, publication or gap policy to the cluster state.
     pub(super) async fn commit_capture(
         &self,
@@ -148,12 +188,30 @@ fn command(before: &Source, after: &Source, is_ours: bool) -> Option<Command> {
     (change != SourceChange::default()).then_some(Command::ChangeSource { name, change })
 }
 
+/// Waits until the source can switch to its new publication without missing a change.
+pub(super) async fn prepare_switch(
+    connection: &mut Connection,
+    after: &Source,
+    is_ours: bool,
+) -> Result<(), SourceError> {
+    wait_until_read(connection, &after.slot).await?;
+    if !is_ours {
+        return Ok(());
+    }
+    // Transactions that were open when the publication was created may have created tables.
+    let spec = TableSpec::new(&after.tables, &after.exclude);
+    let plan = catalog::plan_tables(connection, &after.publication, &spec, true).await?;
+    let statements = plan.map(|plan| plan.statements).unwrap_or_default();
+    if !statements.is_empty() {
+        connection.batch_execute(&statements.join("; ")).await?;
+        wait_until_read(connection, &after.slot).await?;
+    }
+    Ok(())
+}
+
 /// Waits until the slot has consumed all transactions that were committed or started before now.
 /// The current publications then cover all remaining WAL.
-pub(super) async fn wait_until_read(
-    connection: &mut Connection,
-    slot: &str,
-) -> Result<(), SourceError> {
+async fn wait_until_read(connection: &mut Connection, slot: &str) -> Result<(), SourceError> {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let mark = catalog::WriteBarrier::of(connection).await?;
     let mut until: Option<Lsn> = None;

@@ -29,7 +29,7 @@ use pgcapture_engine::{
 
 use super::{
     Change, Secrets, SourceError, SourcePlan, Sources,
-    capture::wait_until_read,
+    capture::prepare_switch,
     login::{connection, is_same_address, with_user},
     same_server,
 };
@@ -419,7 +419,7 @@ impl Sources {
         if before.publication != after.publication {
             let mut connection =
                 Connection::connect(&wanted.connection(&self.secrets)?, Replication::Off).await?;
-            wait_until_read(&mut connection, &before.slot).await?;
+            prepare_switch(&mut connection, after, wanted.is_publication_ours).await?;
         }
         let name = wanted.source.name.clone();
         let must_reconnect = wanted.changes_connection();
