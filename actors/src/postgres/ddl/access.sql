@@ -97,7 +97,7 @@ CREATE OR REPLACE FUNCTION pgcapture.take_over(publication_name text, identities
 RETURNS void LANGUAGE plpgsql SECURITY DEFINER AS $function$
 BEGIN
     IF pgcapture.callers_publication(publication_name) IS NOT NULL THEN
-        DELETE FROM pgcapture.ddl_state WHERE kind IN ('file', 'identity', 'owner', 'unpublished');
+        DELETE FROM pgcapture.ddl_state WHERE kind IN ('file', 'identity', 'keyless', 'owner', 'unpublished');
         PERFORM pgcapture.remember_owners(true);
         INSERT INTO pgcapture.ddl_state (kind, relation, value) SELECT 'identity', c.oid, value
         FROM jsonb_each_text(identities) JOIN pg_class c ON c.oid = to_regclass(key)
@@ -135,6 +135,8 @@ BEGIN
             PERFORM pgcapture.forget_table(kept.kind, kept.relation);
         ELSIF kept.kind = 'identity' THEN
             PERFORM pgcapture.keep_writable(kept.relation);
+        ELSIF kept.kind = 'keyless' THEN
+            PERFORM pgcapture.resume_table(kept.relation, id);
         ELSIF kept.kind = 'unpublished' THEN
             PERFORM pgcapture.republish_table(kept.relation);
         END IF;

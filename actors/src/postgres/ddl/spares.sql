@@ -159,8 +159,9 @@ BEGIN
         FROM pgcapture.ddl_state WHERE kind = 'moved' AND name = publication_name
     LOOP
         CONTINUE WHEN moved.is_needed AND moved.has_spare;
-        -- A reader that starts after the spare was dropped does not get the rows that only the spare published.
-        IF moved.is_needed THEN
+        -- A reader that starts after the spare was dropped skips the rows that only the spare published. It may have
+        -- passed them already.
+        IF NOT moved.has_spare THEN
             PERFORM pgcapture.report_stale(moved.relation::oid, publication_name);
         END IF;
         PERFORM pgcapture.forget_rows(ARRAY[moved.ctid]);

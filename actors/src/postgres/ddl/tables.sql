@@ -283,7 +283,10 @@ BEGIN
     IF found_table.setting = 'f' THEN
         SELECT value INTO former FROM pgcapture.ddl_state WHERE kind = 'identity' AND relation = id;
     END IF;
+    -- A table that waits to be published keeps the identity that it needs for that.
     IF former IN ('d', 'n') AND NOT follows_parent
+        AND (holding <> '{}' OR pgcapture.accepts_updates(id, former, NULL::oid) OR NOT EXISTS (
+            SELECT FROM pgcapture.ddl_state WHERE kind = 'unpublished' AND relation = ANY (pgcapture.with_ancestors(id))))
         AND true = ALL (SELECT pgcapture.accepts_updates(id, former, p) FROM unnest(holding) p)
     THEN
         IF pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY %s', id::regclass,
@@ -297,7 +300,7 @@ BEGIN
         RETURN;
     ELSIF false = ANY (SELECT pgcapture.make_acceptable(id, 'f'::text, p) FROM unnest(holding) p) THEN
         -- The node publishes the other partitions one by one.
-        PERFORM pgcapture.unpublish_tables(pgcapture.with_ancestors(id));
+        PERFORM pgcapture.suspend_table(id);
     ELSIF found_table.setting = 'f' THEN
         RETURN;
     ELSIF pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', id::regclass), true) THEN
@@ -305,8 +308,51 @@ BEGIN
         INSERT INTO pgcapture.ddl_state (kind, relation, value) VALUES ('identity', id, found_table.setting);
         RAISE NOTICE 'pgcapture has given % REPLICA IDENTITY FULL, because it is captured and has no key', id::regclass;
     ELSE
-        PERFORM pgcapture.unpublish_tables(pgcapture.with_ancestors(id));
+        PERFORM pgcapture.suspend_table(id);
     END IF;
+END
+$function$;
+
+-- Stops capturing a table without a key that cannot get REPLICA IDENTITY FULL now. Unless it has a virtual generated
+-- column, the cause is another open transaction, and state of kind `keyless` makes the node try again.
+CREATE OR REPLACE FUNCTION pgcapture.suspend_table(id oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    is_lasting constant boolean := EXISTS (SELECT FROM pg_attribute WHERE attrelid = id AND attgenerated = 'v');
+BEGIN
+    PERFORM pgcapture.unpublish_tables(pgcapture.with_ancestors(id));
+    INSERT INTO pgcapture.ddl_state (kind, relation) SELECT 'keyless', id
+    WHERE NOT is_lasting AND NOT EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'keyless' AND relation = id);
+    RAISE NOTICE 'pgcapture does not capture % until %', id::regclass,
+        CASE WHEN is_lasting THEN 'it has a key again' ELSE 'it can give the table REPLICA IDENTITY FULL' END;
+END
+$function$;
+
+-- Gives REPLICA IDENTITY FULL to a table that suspend_table() has noted, and to its partitions, where they still need it.
+CREATE OR REPLACE FUNCTION pgcapture.resume_table(id oid, publication oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    keyless record;
+BEGIN
+    FOR keyless IN WITH RECURSIVE tree (relid, depth) AS (
+            SELECT id, 0 UNION SELECT inhrelid, depth + 1 FROM tree JOIN pg_inherits ON inhparent = relid)
+        SELECT relid, relreplident::text AS setting FROM tree JOIN pg_class c ON c.oid = relid
+        WHERE (depth = 0 OR relispartition) AND relkind IN ('r', 'p') AND relpersistence = 'p'
+        AND pgcapture.is_selected(relid, publication) AND NOT pgcapture.accepts_updates(relid, relreplident::text, publication)
+        ORDER BY depth
+    LOOP
+        IF NOT pgcapture.make_acceptable(keyless.relid, 'f'::text, publication) THEN
+            RETURN;
+        END IF;
+        CONTINUE WHEN keyless.setting = 'f';
+        IF NOT pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', keyless.relid::regclass), true) THEN
+            RETURN;
+        END IF;
+        PERFORM pgcapture.forget_table('identity', keyless.relid);
+        INSERT INTO pgcapture.ddl_state (kind, relation, value) VALUES ('identity', keyless.relid, keyless.setting);
+    END LOOP;
+    PERFORM pgcapture.forget_table('keyless', id);
+    PERFORM pgcapture.republish_table(id);
 END
 $function$;
 

@@ -18,12 +18,12 @@ $function$;
 CREATE OR REPLACE FUNCTION pgcapture.may_delete_membership(id oid)
 RETURNS boolean LANGUAGE sql AS $function$
     SELECT (SELECT rolsuper FROM pg_roles WHERE rolname = current_user)
-        AND EXISTS (SELECT FROM pg_class WHERE oid = id AND relkind = 'r')
+        AND EXISTS (SELECT FROM pg_class WHERE oid = id AND relkind IN ('r', 'p'))
         AND EXISTS (SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND relation = id AND mode = 'AccessExclusiveLock')
 $function$;
 
 -- Removes a table from a publication that another transaction has locked. This deletes the same catalog rows as DROP
--- TABLE, under the same lock. The statement that alters the table makes other sessions reload it.
+-- TABLE, under the same table lock. The statement that alters the table and its partitions makes other sessions reload them.
 CREATE OR REPLACE FUNCTION pgcapture.delete_membership(id oid, publication oid)
 RETURNS void LANGUAGE sql AS $function$
     WITH deleted AS (DELETE FROM pg_publication_rel WHERE prrelid = id AND prpubid = publication RETURNING oid)

@@ -538,7 +538,9 @@ async fn clean(database: Database) -> anyhow::Result<()> {
         let publications = "SELECT pubname FROM pg_publication WHERE starts_with(pubname, $1)";
         let publications: Vec<String> = connection.query_column(publications, &[&PREFIX]).await?;
         for name in &publications {
-            let sql = format!("DROP PUBLICATION IF EXISTS {name}");
+            let sql =
+                pgcapture_actors::postgres::catalog::drop_publication_sql(&mut connection, name)
+                    .await?;
             connection.batch_execute(&sql).await?;
         }
     }

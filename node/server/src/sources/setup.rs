@@ -60,7 +60,7 @@ pub struct SourcePlan {
     /// Whether the publication is `FOR ALL TABLES` after the plan has run. Set only with the Go
     /// version's defaults.
     pub publishes_all: bool,
-    /// Whether event triggers will add new tables to the publication that the plan creates.
+    /// Whether event triggers may add new tables to the publication that the plan creates.
     pub publishes_new_tables: bool,
 }
 
@@ -193,8 +193,11 @@ impl SourcePlan {
             let at = self.sql.len() - usize::from(self.creates_slot);
             self.sql
                 .insert(at, set_patterns_sql(&definition.publication, Some(&spec)));
-            self.publishes_new_tables = true;
         }
+        // An administrator may install the triggers later, when it is too late to create spares.
+        self.publishes_new_tables = has_triggers
+            || self.creates_ddl_capture
+            || definition.ddl == DdlMode::Auto && !definition.has_go_defaults;
         Ok(())
     }
 
@@ -517,6 +520,8 @@ pub(super) async fn create(
 
 pub(super) const DUPLICATE_OBJECT: &str = "42710";
 const UNIQUE_VIOLATION: &str = "23505";
+/// PostgreSQL reports "tuple concurrently deleted" as an internal error.
+const CONCURRENT_CHANGE: &str = "XX000";
 
 /// Returns whether a concurrent setup has created the publication. Cleaning up would then drop the
 /// objects of that setup.
@@ -567,7 +572,13 @@ pub(super) async fn drop_objects(
     }
     if let Some(publication) = made.publication {
         let sql = catalog::drop_publication_sql(&mut connection, publication).await?;
-        connection.batch_execute(&sql).await?;
+        match connection.batch_execute(&sql).await {
+            // The statement waited for an event trigger that removed a table from the locked publication.
+            Err(error) if error.has_sqlstate(CONCURRENT_CHANGE) => {
+                connection.batch_execute(&sql).await?
+            }
+            dropped => dropped?,
+        }
     }
     if made.ddl_capture
         && let Err(error) = change_ddl_capture(&mut connection, REMOVE).await

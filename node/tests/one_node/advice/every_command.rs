@@ -5,6 +5,10 @@
 
 #[path = "../../../src/cli/tests/texts.rs"]
 #[expect(dead_code, reason = "the unit tests of the binary use the rest")]
+#[expect(
+    clippy::unwrap_used,
+    reason = "in a helper of tests, a panic is a failure"
+)]
 mod texts;
 
 use std::{collections::BTreeSet, fs, path::Path};

@@ -310,7 +310,11 @@ async fn the_objects_of_a_superuser_run_no_code_of_other_roles_as_a_superuser() 
     pair.until("following", "").await?;
     let expected = ["domain runs as app", "index runs as app"];
     assert_eq!(runs(replica, 0), expected.map(str::to_owned).into());
+    partitions_run_no_code_as_a_superuser(&pair).await
+}
 
+async fn partitions_run_no_code_as_a_superuser(pair: &Pair) -> Result<()> {
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
     // Rows arrive under the name of the superuser's table.
     for (role, writer, id) in [("app", "app", 1), ("peer", "pgcapture_replay", 3)] {
         let check =

@@ -169,3 +169,65 @@ async fn a_dropped_spare_stops_no_source_and_loses_no_row_silently_on_each_major
     assert!(warnings.contains("public.second"), "{warnings}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switch_to_a_new_publication_keeps_every_table_on_each_major() -> Result<()> {
+    let pair = Pair::of(DONE, "").await?;
+    let Harness { server, node, .. } = &pair.harness;
+    pair.follow("").await?;
+    let computed = "CREATE TABLE computed (id int PRIMARY KEY, twice int GENERATED ALWAYS AS (id * 2) STORED); \
+                    ALTER TABLE computed REPLICA IDENTITY FULL";
+    server.sql(computed).await?;
+    let open = begin(server, &seeded("during")).await?;
+    let commit = async {
+        server
+            .until(
+                "SELECT count(*) FROM pg_publication WHERE pubname = 'second'",
+                "1",
+            )
+            .await?;
+        open.sql("COMMIT").await
+    };
+    tokio::try_join!(node.run("source set shop --publication second"), commit)?;
+    // The last table joins the publication with a row, so the replica must copy it.
+    let later = "INSERT INTO during VALUES (2); INSERT INTO computed VALUES (1); DROP PUBLICATION pgcapture_shop; \
+                 CREATE TABLE keyed_later AS SELECT 1 AS id";
+    server.sql(&format!("{}; {later}", seeded("after"))).await?;
+    server
+        .sql("ALTER TABLE keyed_later ADD PRIMARY KEY (id)")
+        .await?;
+    pair.until_applied().await?;
+    assert_eq!(pair.row_differences().await?, [""; 0]);
+    let warnings = warnings(&pair.harness).await?;
+    assert!(!warnings.contains("public.after"), "{warnings}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tables_that_lose_their_key_beside_an_open_grant_are_captured_again_on_each_major()
+-> Result<()> {
+    let schema = "CREATE TABLE plain (id int PRIMARY KEY, v int); INSERT INTO plain VALUES (1, 0); \
+         CREATE TABLE parted (id int PRIMARY KEY, v int) PARTITION BY LIST (id); \
+         CREATE TABLE part PARTITION OF parted DEFAULT; INSERT INTO parted VALUES (1, 0)";
+    let pair = Pair::of(&format!("{DONE}; {schema}"), "").await?;
+    let server = &pair.harness.server;
+    pair.follow("").await?;
+    // The GRANT keeps the event triggers from changing the replica identities.
+    let open = begin(
+        server,
+        &format!(
+            "GRANT SELECT ON ALL TABLES IN SCHEMA public TO public; {}",
+            seeded("held")
+        ),
+    )
+    .await?;
+    let dropped = "ALTER TABLE plain DROP CONSTRAINT plain_pkey; ALTER TABLE parted DROP CONSTRAINT parted_pkey";
+    let update = "UPDATE plain SET v = v + 1; UPDATE parted SET v = v + 1";
+    begin(server, &format!("{dropped}; {update}; COMMIT")).await?;
+    open.sql("COMMIT").await?;
+    pair.until_equal().await?;
+    server.sql(update).await?;
+    pair.until_equal().await?;
+    assert!(!server.log().contains("WARNING:"), "{}", server.log());
+    Ok(())
+}
