@@ -213,5 +213,5 @@ pub const OWNER_CODE: ErrorCode = ErrorCode {
            possible here.",
     next: "remove the obstacle that the message names; instead of a standby, use the source or a logical \
            replica as the dump source. Or review the functions, and transfer them to pgcapture's role or a \
-           superuser with ALTER FUNCTION … OWNER TO",
+           superuser: ALTER FUNCTION … OWNER TO …;",
 };

@@ -167,7 +167,7 @@ pub const SUPERUSER_CODE: ErrorCode = ErrorCode {
            without that privilege controls, such as a function or a domain check. pgcapture normally runs \
            such code as the object's owner, but here the owner is a superuser or cannot run the statement. \
            The code has not run.",
-    next: "on the source, give the object to the named role (ALTER TABLE NAME OWNER TO ROLE), or review the \
+    next: "on the source, give the object to the named role: ALTER TABLE NAME OWNER TO ROLE; or review the \
            tables, domains and functions of that role that it uses, and give them to a superuser; for a \
            constraint, follow the message; the copy is retried automatically",
 };

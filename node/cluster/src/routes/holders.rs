@@ -33,7 +33,7 @@ use crate::peer_log::{Fetches, RemoteLog};
 pub(crate) struct SourceHolders {
     pub(crate) context: Arc<RouteContext>,
     pub(crate) source: String,
-    /// The fetches in use, by node id. Readers share them, but each reader connects anew, because it
+    /// The fetches in use, by node id. Readers share them, but each reader has its own connection, because it
     /// must see the current end of a change log.
     pub(crate) fetches: Mutex<BTreeMap<u64, Weak<Fetches>>>,
 }

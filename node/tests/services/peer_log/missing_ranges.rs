@@ -85,6 +85,8 @@ async fn read(reader: &mut Box<dyn LogReader>, count: usize) -> Vec<Checkpoint> 
 #[tokio::test]
 async fn a_missing_range_is_fetched_from_the_node_that_has_it() {
     let (cluster, _writer) = taken_over(8, Some("wal_guard")).await;
+    // Like a session, the test keeps the routed change log for as long as its readers.
+    let _routed = cluster.node("c").routes.log(SOURCE);
     let wanted = checkpoints(4..=12, ROWS);
     let mut slow = reader(&cluster, 3).await;
     assert_eq!(read(&mut slow, wanted.len()).await, wanted);
@@ -108,6 +110,7 @@ async fn a_missing_range_is_fetched_from_the_node_that_has_it() {
 async fn a_reader_waits_for_an_unreachable_node_until_it_is_removed() {
     let (mut cluster, _writer) = taken_over(8, Some("wal_guard")).await;
     cluster.kill("a");
+    let _routed = cluster.node("c").routes.log(SOURCE);
     let mut slow = reader(&cluster, 3).await;
     let waits = tokio::time::timeout(Duration::from_secs(1), slow.next()).await;
     assert!(waits.is_err(), "{waits:?}");
