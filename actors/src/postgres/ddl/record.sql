@@ -238,7 +238,9 @@ BEGIN
             SELECT n, jsonb_agg(jsonb_build_object('class', class, 'text', fact)) AS facts FROM (
 /* facts.sql */
             ) found JOIN subject USING (n)
-            WHERE pgcapture.is_recent(written)
+            -- An index and its constraint can be renamed without the table's lock, unless this transaction wrote them.
+            WHERE CASE WHEN NOT pgcapture.is_recent(written) THEN false
+                WHEN fact ~ '^(constraint|index|unique index) ' THEN pgcapture.is_own_write(written) ELSE true END
             AND CASE WHEN class <> 'value' THEN true WHEN may_add_column AND is_heap THEN pg_relation_size(id) > 0 END
             GROUP BY n
         )

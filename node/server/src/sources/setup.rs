@@ -575,7 +575,7 @@ pub(super) async fn drop_objects(
         match connection.batch_execute(&sql).await {
             // The statement waited for an event trigger that removed a table from the locked publication.
             Err(error) if error.has_sqlstate(CONCURRENT_CHANGE) => {
-                connection.batch_execute(&sql).await?
+                connection.batch_execute(&sql).await?;
             }
             dropped => dropped?,
         }

@@ -260,3 +260,20 @@ async fn a_table_that_cannot_be_copied_again_halts_the_replica() -> Result<()> {
     pair.harness.node.run("replica resume r1").await?;
     pair.until_equal().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_index_that_is_renamed_beside_an_open_migration_halts_no_replica() -> Result<()> {
+    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY)";
+    let pair = Pair::of(schema, "").await?;
+    let server = &pair.harness.server;
+    pair.follow("--whole-schema").await?;
+    let open = server.session("postgres").await?;
+    open.sql("BEGIN; SELECT pg_current_xact_id()").await?;
+    server
+        .sql("ALTER TABLE t ADD CONSTRAINT before UNIQUE (id)")
+        .await?;
+    open.sql("ALTER TABLE t ADD v int").await?;
+    server.sql("ALTER INDEX before RENAME TO after").await?;
+    open.sql("COMMIT").await?;
+    pair.until_applied().await
+}
