@@ -32,7 +32,7 @@ WITH relations AS (
 ), temporary_tables AS (
     SELECT name AS temporary FROM relations WHERE relkind = 'r' AND is_temporary
 ), columns AS (
-    SELECT roots.*, attname::text AS "column", left(attname, 1) AS class, atttypid AS type_oid,
+    SELECT roots.*, attname::text AS "column", left(attname, 1) AS class, atttypid AS type_oid, attinhcount > 0 AS is_inherited,
         -- PostgreSQL 18 may fail to change the type of such a column.
         attnotnull AND NOT is_partitioned AND table_oid IN (SELECT inhparent FROM pg_inherits) AS passes_not_null
     FROM roots JOIN pg_attribute ON attrelid = table_oid WHERE attnum > 0 AND NOT attisdropped

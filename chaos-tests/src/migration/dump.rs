@@ -56,7 +56,12 @@ impl Dump {
     /// Restores the dump into an empty database.
     pub(super) async fn restore(&self, server: &Server, database: &str) -> Result<()> {
         let session = server.session(database).await?;
-        let restored = session.client.batch_execute(&self.0).await;
+        // A materialized view is refreshed as its owner, who may have lost access to the view's table.
+        let sql = format!(
+            "GRANT pg_read_all_data TO staff;\n{}\nREVOKE pg_read_all_data FROM staff",
+            self.0
+        );
+        let restored = session.client.batch_execute(&sql).await;
         restored.context("restore a dump")
     }
 

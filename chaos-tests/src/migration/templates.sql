@@ -150,9 +150,14 @@ ALTER TABLE {table} DROP {column} {|CASCADE}
 -- from: columns WHERE class <> 'i'
 ALTER TABLE {table} RENAME {column} TO {class}{new}
 
--- kind: alter-column 4
+-- kind: alter-column 3
 -- from: columns WHERE class = 'n'
-ALTER TABLE {table} ALTER {column} {SET DEFAULT {id}|DROP DEFAULT|SET NOT NULL|DROP NOT NULL|SET STATISTICS 50}
+ALTER TABLE {table} ALTER {column} {SET DEFAULT {id}|DROP DEFAULT|SET NOT NULL|SET STATISTICS 50}
+
+-- kind: alter-column 1
+-- from: columns WHERE class = 'n' AND NOT is_inherited
+-- PostgreSQL 18 cannot drop an inherited NOT NULL: a limit that docs/replica-limits.md describes.
+ALTER TABLE {table} ALTER {column} DROP NOT NULL
 
 -- kind: change-type 5
 -- from: columns WHERE class = 'n' AND NOT passes_not_null
