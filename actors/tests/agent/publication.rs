@@ -151,7 +151,7 @@ fn an_unaccepted_gap_halts_the_next_owner() {
         let mut cluster = Cluster::new().await;
         let cursor = cluster.captured_one().await;
         declare_open(&cluster.state, cursor);
-        let code = codes::source::POSITION_AHEAD.code;
+        let code = codes::source::PUBLICATION_DROPPED.code;
         halt_and_resume(&mut cluster, Some(cursor), code).await;
     });
 }
@@ -163,7 +163,7 @@ fn an_unaccepted_gap_halts_the_next_owner_even_without_consumers() {
         let cursor = cluster.captured_one().await;
         cluster.state.low_watermark.send_replace(None);
         declare_open(&cluster.state, cursor);
-        let code = codes::source::POSITION_AHEAD.code;
+        let code = codes::source::PUBLICATION_DROPPED.code;
         halt_and_resume(&mut cluster, None, code).await;
     });
 }
