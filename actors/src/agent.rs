@@ -30,6 +30,8 @@ mod warnings;
 
 mod lost;
 
+mod skip;
+
 mod gap;
 
 mod parts;
@@ -54,7 +56,10 @@ use std::{
 
 use actix::Arbiter;
 use pgcapture_engine::{
-    backoff::Backoff, codes, decode::decoder::DecodeError, slot::fence::AgentName,
+    backoff::Backoff,
+    codes,
+    decode::decoder::DecodeError,
+    slot::{fence::AgentName, undecodable::Undecodable},
 };
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
@@ -174,6 +179,7 @@ pub fn start(spec: AgentSpec, host: Arc<dyn AgentHost>, log: Arc<dyn ChangeLog>)
         suspected: AtomicU64::new(0),
         tables: Mutex::default(),
         partitions: PartitionWatch::default(),
+        undecodable: Mutex::default(),
     };
     let task = spawn(TaskKind::Agent, &source, run(Arc::new(parts)));
     AgentHandle {
@@ -238,7 +244,7 @@ fn handle_failure(
     let (code, mut diagnostic) = (error.code(), error.diagnostic());
     diagnostic.next = diagnostic.next.replace(codes::source::NAME, source);
     let text = diagnostic.text.clone();
-    let (state, pause) = match error.retry_policy() {
+    let (state, pause) = match record_failure(parts, error) {
         RetryPolicy::Retry | RetryPolicy::Rebuild => {
             let pause = backoff.next_delay(rand::random());
             warn!(
@@ -296,6 +302,17 @@ fn handle_failure(
         status.diagnostic = Some(diagnostic);
     });
     pause
+}
+
+/// Records whether the run ended at an undecodable transaction, and returns the retry policy.
+fn record_failure(parts: &PipelineParts, error: &AgentError) -> RetryPolicy {
+    let mut undecodable = parts.undecodable();
+    *undecodable = undecodable.after_run(error.is_undecodable());
+    match *undecodable {
+        Undecodable::Suspected => RetryPolicy::Rebuild,
+        Undecodable::Confirmed if parts.spec.accepts_gap => RetryPolicy::Rebuild,
+        Undecodable::Confirmed | Undecodable::No => error.retry_policy(),
+    }
 }
 
 /// Logs an error that needs an operator. Repeats of the same error are logged at debug level.

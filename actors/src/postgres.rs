@@ -37,6 +37,7 @@ pub mod schema;
 mod secret;
 pub mod sequences;
 mod slot_copy;
+pub(crate) mod undecodable;
 pub mod upgrade;
 pub mod verify;
 pub mod wal;

@@ -42,6 +42,9 @@ const TEMPLATES: &str = include_str!("migration/templates.sql");
 /// Before `source add`, and again before `upgrade start`, a round sends this fraction of `--steps`.
 const EARLY_DIVISOR: u32 = 4;
 
+/// PostgreSQL rarely fails to decode a round. More such rounds than this fail the run.
+const UNDECODABLE_MAX: usize = 2;
+
 /// Options of the `migration` scenario.
 #[derive(Debug, Args)]
 pub struct Options {
@@ -79,6 +82,8 @@ pub struct Report {
     blocked: u64,
     /// Statements that succeeded, by kind.
     kinds: BTreeMap<String, u64>,
+    /// The seeds of rounds that were abandoned because PostgreSQL could not decode a transaction.
+    undecodable: Vec<u64>,
     /// Violated guarantees.
     findings: Vec<String>,
 }
@@ -95,8 +100,8 @@ impl Experiment for Options {
     async fn run(&self, stage: &RunContext, report: &mut Report) -> Result<()> {
         let templates = self.templates()?;
         let script = self.script.as_deref().map(script::read).transpose()?;
-        let mut deployment =
-            Box::pin(Deployment::start(stage, self.pg_newer_bin.as_deref())).await?;
+        let start = || Box::pin(Deployment::start(stage, self.pg_newer_bin.as_deref()));
+        let mut deployment = start().await?;
         let deadline = Instant::now() + self.minutes;
         loop {
             let seed = stage.seed.wrapping_add(report.rounds);
@@ -114,7 +119,14 @@ impl Experiment for Options {
                 }
             };
             if let Err(error) = ended {
-                return round.fail(stage, seed, error);
+                let may_abandon =
+                    script.is_none() && round.report.undecodable.len() < UNDECODABLE_MAX;
+                if !may_abandon || !round.deployment.is_undecodable() {
+                    return round.fail(stage, seed, error);
+                }
+                report.undecodable.push(seed);
+                deployment = start().await?;
+                continue;
             }
             if script.is_some() || Instant::now() >= deadline {
                 return Ok(());

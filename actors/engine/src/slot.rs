@@ -12,4 +12,5 @@ pub mod progress;
 pub mod read_pace;
 pub mod reader_choice;
 pub mod synchronous;
+pub mod undecodable;
 pub mod wal_guard;

@@ -128,6 +128,11 @@ impl AgentError {
         error.server_error().map(|server| server.sqlstate.as_str())
     }
 
+    /// Returns whether PostgreSQL has failed to decode a transaction.
+    pub(crate) fn is_undecodable(&self) -> bool {
+        self.code() == source::UNDECODABLE.code
+    }
+
     /// Returns the stable error code.
     #[must_use]
     pub fn code(&self) -> &'static str {

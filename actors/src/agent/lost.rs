@@ -33,13 +33,14 @@ pub(super) const GUARD_REASON: &str = "wal_guard";
 
 /// The reasons of the gaps that an agent detects itself, and the code with which it halts at each. A
 /// gap stores only its reason.
-const REASONS: [(&str, &ErrorCode); 7] = [
+const REASONS: [(&str, &ErrorCode); 8] = [
     ("failover", &codes::SLOT_MISSING),
     ("other_server", &codes::OTHER_SERVER),
     ("publication_dropped", &codes::PUBLICATION_DROPPED),
     ("slot_ahead", &codes::POSITION_AHEAD),
     ("slot_dropped", &codes::SLOT_MISSING),
     ("slot_invalidated", &codes::SLOT_INVALIDATED),
+    ("undecodable", &codes::UNDECODABLE),
     (GUARD_REASON, &codes::WAL_GUARD),
 ];
 
@@ -103,6 +104,12 @@ impl Lost {
         Self::new(&codes::OTHER_SERVER, "other_server", detail)
     }
 
+    /// The slot was advanced past a transaction at which the server failed with `error`.
+    pub(super) fn undecodable(error: &PgError) -> Self {
+        let detail = format!("one transaction was skipped because it cannot be decoded: {error}");
+        Self::new(&codes::UNDECODABLE, "undecodable", detail)
+    }
+
     /// The source retains too much WAL, and the slot must be dropped.
     pub(super) fn guard(spec: &AgentSpec, forecast: WalForecast) -> Self {
         let (slot, limit) = (&spec.slot, forecast.limit_bytes);
@@ -159,7 +166,7 @@ impl Lost {
     fn is_slot_usable(&self) -> bool {
         matches!(
             self.reason.as_ref(),
-            "slot_ahead" | "other_server" | "failover"
+            "slot_ahead" | "other_server" | "failover" | "undecodable"
         )
     }
 

@@ -1,12 +1,15 @@
 //! The state that an agent shares across all runs of its pipeline.
 
 use std::sync::{
-    Arc, Mutex,
+    Arc, Mutex, MutexGuard, PoisonError,
     atomic::{AtomicBool, AtomicU64},
 };
 
 use actix::ArbiterHandle;
-use pgcapture_engine::{slot::fence::AgentName, tables::watch::TableWatch};
+use pgcapture_engine::{
+    slot::{fence::AgentName, undecodable::Undecodable},
+    tables::watch::TableWatch,
+};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -32,6 +35,16 @@ pub(super) struct PipelineParts {
     /// The watch state of the source's tables.
     pub(super) tables: Mutex<TableWatch>,
     pub(super) partitions: PartitionWatch,
+    pub(super) undecodable: Mutex<Undecodable>,
+}
+
+impl PipelineParts {
+    /// Ignores poisoning: no code that holds the lock can panic.
+    pub(super) fn undecodable(&self) -> MutexGuard<'_, Undecodable> {
+        self.undecodable
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 /// An operator's acceptance of one gap.

@@ -32,8 +32,9 @@ use pgcapture_engine::{
     slot::{
         mode::{SlotMode, SlotModeOptions, SlotModeSwitch},
         progress::Progress,
-        reader_choice::ReaderChoice,
+        reader_choice::{ReaderChoice, ReaderMode},
         synchronous::SyncRole,
+        undecodable::Undecodable,
         wal_guard::WalForecast,
     },
 };
@@ -89,6 +90,11 @@ pub(super) async fn run(parts: &Arc<PipelineParts>) -> Result<(), AgentError> {
         Ok(ReadOutcome::Lost(lost)) => Err(lost::declare_open(parts, &publisher, lost).await),
         Ok(ReadOutcome::GuardReached(forecast)) => {
             Err(lost::protect_source(parts, &started.config, &publisher, forecast).await)
+        }
+        Err(error) if error.is_undecodable() => {
+            // Whatever the change log lacks would be skipped together with that transaction.
+            publisher.flush().await?;
+            Err(error)
         }
         Err(AgentError::Postgres(error)) => Err(match Lost::of(spec, &error) {
             Some(lost) => lost::declare_open(parts, &publisher, lost).await,
@@ -299,6 +305,10 @@ fn build_reader(
         ..
     } = started;
     let limits = &parts.spec.limits;
+    let (reader, catch_up_above) = match *parts.undecodable() {
+        Undecodable::No => (limits.reader, limits.catch_up_above),
+        Undecodable::Suspected | Undecodable::Confirmed => (ReaderMode::Slot, u64::MAX),
+    };
     let options = DecoderOptions {
         row_bytes_max: limits.row_bytes_max,
     };
@@ -309,7 +319,7 @@ fn build_reader(
         false => decoder,
     };
     let mut mode = SlotModeSwitch::new(SlotModeOptions {
-        catch_up_above: limits.catch_up_above,
+        catch_up_above,
         follow_below: limits.follow_below,
         chunk_bytes: limits.catch_up_chunk,
         ..SlotModeOptions::default()
@@ -334,7 +344,7 @@ fn build_reader(
         stale_before: parts.partitions.stale_before.subscribe(),
         progress: Progress::new(tail.last, tail.resume_lsn, tail.commit_time),
         mode,
-        choice: ReaderChoice::new(limits.reader, limits.read_log_above),
+        choice: ReaderChoice::new(reader, limits.read_log_above),
         publisher: publisher.clone(),
         tail: parts.log.tail(),
         confirmable,

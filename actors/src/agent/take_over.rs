@@ -41,6 +41,7 @@ use super::{
     host::SlotContext,
     lost::{GapRecovery, Lost, declare_forced_advance, declare_open},
     parts::PipelineParts,
+    skip::skip_undecodable,
     slot_position::find_position,
     spec::Durability,
 };
@@ -171,12 +172,19 @@ impl TakeOver<'_> {
                 return Err(declare_open(parts, self.publisher, Lost::publication(spec)).await);
             }
         };
+        let (history, connection) = (
+            self.history.clone().unwrap_or_default(),
+            &mut self.connection,
+        );
+        let skipped =
+            skip_undecodable(parts, connection, &mut probe, &history, tail.resume_lsn).await?;
         let found = SlotFindings {
             position: find_position(spec, &probe, self.config.database(), is_new)?,
             pending_loss: if is_other_server {
                 Some(Lost::other_server())
             } else {
                 self.find_pending_loss(publication_oid, declared.as_ref())
+                    .or(skipped)
             },
             declared,
             is_new,

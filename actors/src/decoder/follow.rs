@@ -36,8 +36,8 @@ use crate::{
         slot_reader::{ModeExit, SlotReader},
     },
     postgres::{
-        Connection, Received, Replication, ReplicationEvent, ReplicationOptions, ReplicationStream,
-        SlotRow, StatusHandle, advance_slot,
+        Connection, PgError, Received, Replication, ReplicationEvent, ReplicationOptions,
+        ReplicationStream, SlotRow, StatusHandle, advance_slot,
     },
     supervise::{TaskKind, spawn},
 };
@@ -89,7 +89,7 @@ impl SlotReader {
                 () = self.drain.cancelled() => Step::Drained,
                 requested = self.progress_requests.due() => Step::ProgressRequested(requested),
                 () = &mut hold, if is_holding => Step::HoldExpired,
-                received = stream.receive() => Step::Received(received?),
+                received = stream.receive() => received.map_or_else(Step::Failed, Step::Received),
                 () = silence.tick() => continue,
             };
             match step {
@@ -97,6 +97,7 @@ impl SlotReader {
                     self.close_stream(stream).await?;
                     return Ok(ModeExit::Drained);
                 }
+                Step::Failed(error) => return Err(self.fail_stream(error.into()).await),
                 Step::HoldExpired => {
                     is_holding = false;
                     self.publish_decoded().await?;
@@ -132,6 +133,14 @@ impl SlotReader {
                 self.close_stream(stream).await?;
                 return Ok(ModeExit::SwitchMode);
             }
+        }
+    }
+
+    /// Returns the error that ends the stream. Publishes what precedes an undecodable transaction.
+    async fn fail_stream(&mut self, error: AgentError) -> AgentError {
+        match error.is_undecodable() {
+            true => self.publish_decoded().await.err().unwrap_or(error),
+            false => error,
         }
     }
 
@@ -341,6 +350,7 @@ impl<'a> Iterator for SlotMessages<'a> {
 /// An event that wakes the streaming loop.
 enum Step<'a> {
     Received(Received<'a>),
+    Failed(PgError),
     HoldExpired,
     ProgressRequested(Lsn),
     Drained,

@@ -179,6 +179,9 @@ impl PgError {
     }
 }
 
+/// The beginnings of the server routines that fail when logical decoding sees an inconsistent catalog.
+const DECODING_ROUTINES: [&str; 3] = ["RelidByRelfilen", "RelationBuildTupleDesc", "ReorderBuffer"];
+
 impl ServerError {
     /// Maps the server error to an error code.
     pub(crate) fn error_code(&self) -> &'static ErrorCode {
@@ -217,6 +220,9 @@ impl ServerError {
             }
             ("42704", _) if routine.contains("Slot") || mentions("slot") => &source::SLOT_MISSING,
             ("42710", _) if routine.contains("Slot") || mentions("slot") => &source::SLOT_EXISTS,
+            ("XX000", _) if DECODING_ROUTINES.iter().any(|it| routine.starts_with(it)) => {
+                &source::UNDECODABLE
+            }
             (_, "57" | "08" | "53" | "58") => &source::SERVER_UNAVAILABLE,
             ("40001" | "40P01", _) => &source::SERVER_UNAVAILABLE,
             _ => &source::REFUSED,

@@ -5,7 +5,7 @@
 
 use std::{fmt, fs, path::Path, time::Duration};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use pgcapture_harness::{Node, SOURCE, Server, ServerSetup, TIMEOUT};
 use tokio::time::{Instant, sleep};
 
@@ -191,6 +191,7 @@ impl Deployment {
                 Ok(ended) => ended.stderr,
                 Err(error) => format!("{error:#}"),
             };
+            ensure!(!self.is_undecodable(), "{command}: {failure}");
             let show = format!("replica show {SOURCE}-upgrade -o json");
             // There is no replica before the upgrade has started.
             let replica = self.node.output(&show).await?.json().unwrap_or_default();
@@ -218,6 +219,11 @@ impl Deployment {
         }
         let (old, new) = (old.round_trip(newest).await?, new.round_trip(newest).await?);
         Ok(Dump::differences(&old, &new))
+    }
+
+    /// Returns whether PostgreSQL's own logical decoding has failed, which halts the source.
+    pub(super) fn is_undecodable(&self) -> bool {
+        self.node.log().contains("PGC-S39")
     }
 
     pub(super) fn save_logs(&self, folder: &Path) -> Result<()> {

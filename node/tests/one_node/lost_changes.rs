@@ -2,6 +2,7 @@
 //! never silently skipped.
 
 mod new_slot;
+mod undecodable;
 
 use pgcapture_harness::{Capture, Harness, Node, Pulsar, Result, Server, id, until};
 use pgcapture_proto::pgcapture::Gap;

@@ -40,6 +40,7 @@ pub const ALL: &[&ErrorCode] = &[
     &READER_DIFFERS,
     &STALE_CACHE,
     &OLD_ROW_DEFAULTS,
+    &UNDECODABLE,
     &NO_BINARIES,
     &LOCAL_SERVER,
     &PUBLICATION_DROPPED,
@@ -85,10 +86,11 @@ pub const HALT: &[&str] = &[
     MESSAGE_TOO_LARGE.code,
     OTHER_SERVER.code,
     POSITION_AHEAD.code,
+    UNDECODABLE.code,
     FENCED.code,
 ];
 
-/// Codes with which an agent halts at a declared gap, which an operator can then accept.
+/// Codes with which an agent halts at a gap, which an operator can then accept.
 pub const GAP: &[&str] = &[
     SLOT_MISSING.code,
     SLOT_INVALIDATED.code,
@@ -96,6 +98,7 @@ pub const GAP: &[&str] = &[
     PUBLICATION_DROPPED.code,
     WAL_GUARD.code,
     OTHER_SERVER.code,
+    UNDECODABLE.code,
 ];
 
 /// Placeholder for the source name in the next steps of the [`GAP`] codes. A running agent replaces
@@ -428,6 +431,16 @@ pub const OLD_ROW_DEFAULTS: ErrorCode = ErrorCode {
     next: "Install PostgreSQL's contrib modules and keep two of max_replication_slots free. Or run VACUUM FULL on \
            the table, which stores the default in every row. `pgcapture source pause NAME` and \
            `pgcapture source resume NAME` clear this warning.",
+};
+
+pub const UNDECODABLE: ErrorCode = ErrorCode {
+    code: "PGC-S39",
+    title: "PostgreSQL cannot decode a transaction",
+    text: "The server's logical decoding fails at the same transaction on every attempt. One known cause is a \
+           PostgreSQL bug with transactions that roll DDL back to a savepoint and then run further DDL. All \
+           earlier changes are in the change log, and the slot retains all later ones.",
+    next: "If a minor release of PostgreSQL corrects this error, install it and resume the source. Otherwise skip \
+           that one transaction and declare it as a gap: pgcapture source resume NAME --accept-gap.",
 };
 
 pub const NO_BINARIES: ErrorCode = ErrorCode {
