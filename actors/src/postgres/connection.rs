@@ -39,7 +39,7 @@ use self::{
     auth::Login,
     endpoint::{Encryption, Endpoint, endpoints},
     framing::Inbound,
-    settings::Settings,
+    settings::{Settings, TRANSACTION_TIMEOUT},
     socket::Socket,
     tls::negotiate,
     transport::{Stream, Transport},
@@ -402,6 +402,27 @@ impl Endpoint<'_> {
         config: &Config,
         replication: Replication,
     ) -> Result<Connection, PgError> {
+        let mut version = None;
+        let first = self.attempt_login(encryption, address, config, replication, &mut version);
+        match first.await {
+            Err(error) if settings::may_be_transaction_timeout(&error, version) => {
+                let config = config.clone().with_setting(TRANSACTION_TIMEOUT, "0");
+                self.attempt_login(encryption, address, &config, replication, &mut version)
+                    .await
+            }
+            result => result,
+        }
+    }
+
+    /// Logs in and applies the session settings. Sets `version` as soon as the server reports it.
+    async fn attempt_login(
+        &self,
+        encryption: Encryption,
+        address: &SockAddr,
+        config: &Config,
+        replication: Replication,
+        version: &mut Option<u32>,
+    ) -> Result<Connection, PgError> {
         let with = async |settings| {
             let wire = self.open(encryption, address, config).await?;
             let (mut wire, channel_binding) = wire;
@@ -424,6 +445,7 @@ impl Endpoint<'_> {
             result => (Settings::All, result),
         };
         let mut connection = logged_in.map_err(|error| self.login_error(error))?;
+        *version = Some(connection.server_version());
         // Neither of these runs SQL.
         if config.is_console || replication == Replication::Physical {
             return Ok(connection);

@@ -324,6 +324,18 @@ async fn role_level_settings_are_overridden_on_each_major() {
         connection.run(slow).await;
     }
     catalog::try_replication(&config).await.unwrap();
+    if sql.server_version() >= 170_000 {
+        // This makes `transaction_timeout` end every login that does not override it.
+        let slow_login = "CREATE FUNCTION public.wait() RETURNS event_trigger LANGUAGE plpgsql \
+                          AS 'BEGIN PERFORM pg_sleep(0.05); END'; \
+                          CREATE EVENT TRIGGER wait ON login EXECUTE FUNCTION public.wait()";
+        sql.batch_execute(slow_login).await.unwrap();
+        let timeout = connect(&config)
+            .await
+            .value("SHOW transaction_timeout")
+            .await;
+        assert_eq!(timeout, "0");
+    }
 }
 
 /// A proxy that behaves like a connection pooler: it rejects any startup message that has a

@@ -48,6 +48,11 @@ const PINNED_SETTINGS: [(&str, &str); 9] = [
     ("constraint_exclusion", "off"),
 ];
 
+/// Servers before version 17 would reject this setting in the startup message, so it is sent there
+/// only if the role's value has already ended a login.
+pub(super) const TRANSACTION_TIMEOUT: &str = "transaction_timeout";
+const TRANSACTION_TIMEOUT_SINCE: u32 = 170_000;
+
 /// Returns the startup parameters to send in addition to the basic ones.
 pub(super) fn at_login(config: &Config, settings: Settings) -> Vec<(&str, &str)> {
     let mut parameters = Vec::new();
@@ -71,8 +76,7 @@ pub(super) fn at_login(config: &Config, settings: Settings) -> Vec<(&str, &str)>
 pub(super) fn required(config: &Config) -> BTreeMap<&str, &str> {
     let mut required = BTreeMap::from(TEXT_FORMATS);
     required.insert("application_name", config.application_name.as_str());
-    // Servers before version 17 would reject this in the startup message.
-    required.insert("transaction_timeout", "0");
+    required.insert(TRANSACTION_TIMEOUT, "0");
     required.extend(at_login(config, Settings::All));
     required.remove("options");
     required
@@ -82,6 +86,14 @@ pub(super) fn required(config: &Config) -> BTreeMap<&str, &str> {
 pub(super) fn are_unknown(error: &PgError) -> bool {
     // PgBouncer reports protocol_violation. PostgreSQL before 14 reports undefined_object.
     ["08P01", "42704"].iter().any(|it| error.has_sqlstate(it))
+}
+
+/// Returns whether [`TRANSACTION_TIMEOUT`] may have ended the session before it could be disabled.
+/// `version` is the server's, if it was reported.
+pub(super) fn may_be_transaction_timeout(error: &PgError, version: Option<u32>) -> bool {
+    // The server closes the connection, and its error can be lost with it.
+    let is_cut = matches!(error, PgError::Closed | PgError::Io(_));
+    error.has_sqlstate("25P04") || (is_cut && version >= Some(TRANSACTION_TIMEOUT_SINCE))
 }
 
 /// Returns whether a pooler rejected a startup parameter. PostgreSQL reports another SQLSTATE.
