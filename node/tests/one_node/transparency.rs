@@ -61,6 +61,14 @@ async fn triggers_of_a_release_are_updated_and_backups_work_on_each_major() -> R
     let session = server.session("restored").await?;
     session.sql("ALTER TABLE t ADD restored int").await?;
     assert!(session.value(recorded).await?.ends_with("restored int"));
+
+    let moved = format!("source rm shop --yes\nsource add shop --url {url} --tables 'public.*'");
+    node.run(&moved).await?;
+    let mut consumer = node.join("shop/c", &[]).await?;
+    session
+        .sql("CREATE TABLE later (id bigint PRIMARY KEY); INSERT INTO later VALUES (7)")
+        .await?;
+    while consumer.take().await?.change.unwrap_or_default().table != "later" {}
     Ok(())
 }
 

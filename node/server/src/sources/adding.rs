@@ -262,12 +262,24 @@ impl Sources {
         let comment = if plan.creates_slot {
             let open = catalog::long_transactions(&mut connection).await?;
             plan.checks.extend(open.iter().map(blocker_warning));
-            None
+            // A publication that is marked for this missing slot has no other reader. It was restored
+            // from a backup, for example. Without patterns, the source only reads it.
+            let Source {
+                slot, publication, ..
+            } = &definition.source;
+            let comment = catalog::slot_history(&mut connection, slot, publication)
+                .await?
+                .comment;
+            let is_for_slot = |it: &String| SlotMark::parse(it).is_some_and(|it| it.slot == *slot);
+            comment.filter(|it| is_for_slot(it) && !definition.tables.is_empty())
         } else {
             self.check_slot_owner(definition, &mut connection, &mut plan)
                 .await?
         };
         let was_marked = comment.as_deref().and_then(SlotMark::parse).is_some();
+        if was_marked && plan.creates_slot && !plan.publishes_all {
+            plan.plan_patterns(&mut connection, definition).await?;
+        }
         // Do not overwrite the comment of a publication that someone else created. Write the mark
         // before the slot, which is created last.
         if plan.creates_publication || (was_marked && comment.as_deref() != Some(&mark)) {

@@ -181,7 +181,7 @@ impl SourcePlan {
 
     /// Tells the event triggers which new tables to publish. The agent does this too, but a table may be created
     /// before it starts.
-    async fn plan_patterns(
+    pub(super) async fn plan_patterns(
         &mut self,
         connection: &mut Connection,
         definition: &Definition,

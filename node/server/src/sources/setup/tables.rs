@@ -124,7 +124,7 @@ impl SourcePlan {
                 }
             })
         });
-        if let Some((_, owner)) = owned.first() {
+        if let Some((first, owner)) = owned.first() {
             let names: Vec<_> = owned
                 .iter()
                 .map(|(each, _)| sql_name(&each.table))
@@ -134,12 +134,15 @@ impl SourcePlan {
                 names.len(),
                 name_list(&names)
             );
-            let next = format!(
-                "GRANT {} TO {}; as a superuser, or run the printed SQL as the owner, or leave the \
-                     table(s) out with --exclude",
-                quote_ident(owner),
-                quote_ident(role)
-            );
+            let (owner, role) = (quote_ident(owner), quote_ident(role));
+            // pgcapture's own table belongs to a superuser, whose rights this role must not get.
+            let next = match first.table.schema == "pgcapture" {
+                true => format!("run the printed SQL as {owner}"),
+                false => format!(
+                    "GRANT {owner} TO {role}; as a superuser, or run the printed SQL as the owner, or leave \
+                     the table(s) out with --exclude"
+                ),
+            };
             let check =
                 Check::with_code(CheckSeverity::Error, &source::PRIVILEGE_MISSING, text).next(next);
             self.checks.push(check);
