@@ -215,6 +215,8 @@ print_failures() {
             count = 0
             next
         }
+        # A backtrace would push out the message.
+        /^ +([0-9]+: |at [.\/])/ { next }
         title && NF { kept[count++] = $0 }
     ' "$logs"/*.log
 }
