@@ -121,6 +121,7 @@ async fn run(
         let attempt = attempt::run(&options, &status, &mut backoff, &mut former);
         let ended = tokio::select! {
             () = stop.cancelled() => Ok(()),
+            () = options.converter.evicted() => Err(ApplyError::Evicted),
             Err(error) = attempt => Err(error),
         };
         let Err(error) = ended else {

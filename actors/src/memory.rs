@@ -10,6 +10,7 @@
 //!   read each other's change logs would otherwise wait for each other.
 
 mod budget;
+mod conversions;
 mod eviction;
 mod large_rows;
 
@@ -21,5 +22,6 @@ pub(crate) use self::{
 };
 pub use self::{
     budget::{MemoryBudget, Reservation},
-    large_rows::{ConversionPermit, RangeQuota},
+    conversions::{ConversionPermit, Converter},
+    large_rows::RangeQuota,
 };

@@ -164,6 +164,13 @@ pub fn stall_allowed(evictions: u32) -> Duration {
     STALL_MIN.saturating_mul(factor).min(STALL_MAX)
 }
 
+/// Returns how long a sink or logical replica may keep a large row while others wait, given its recent
+/// evictions. The time doubles without a bound, because a replica's statement can take any time.
+#[must_use]
+pub fn conversion_allowed(evictions: u32) -> Duration {
+    STALL_MIN.saturating_mul(2_u32.saturating_pow(evictions))
+}
+
 /// A session that holds memory and waits for its consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stalled<T> {

@@ -215,7 +215,7 @@ pub const GROUPS: &[MetricGroup] = parts! {
         Counter pgcapture_memory_waits_total()
             "Number of times a change log read for a consumer had to wait for memory.";
         Counter pgcapture_memory_evictions_total()
-            "Number of stalled sessions that were ended to free memory (`PGC-G23`).";
+            "Number of stalled sessions (`PGC-G23`), sinks and logical replicas that were interrupted to free memory.";
         Gauge pgcapture_data_dir_size_bytes() "Size of the file system that holds the data directory.";
         Gauge pgcapture_data_dir_free_bytes()
             "Space on the file system of the data directory that is available to the node.";

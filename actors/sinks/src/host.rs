@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use pgcapture_engine::{
     cluster::{Dump, OptionChanges, SecretRef},
     delivery::ledger::{Ack, Capacity},
@@ -65,8 +66,8 @@ pub trait Subscription: Send {
     async fn next(&mut self) -> Result<Bytes, SinkError>;
 
     /// Returns the memory permit for the frames that [`Self::next`] has just returned, if they needed
-    /// one. Drop it once their rows are written.
-    fn take_permit(&mut self) -> Option<Box<dyn Send>> {
+    /// one. Drop it once their rows are written. It completes if the node needs the memory earlier.
+    fn take_permit(&mut self) -> Option<BoxFuture<'static, ()>> {
         None
     }
 

@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! - A message is acknowledged only after its requests, dead letters and events are durable.
-//! - A failed write is repeated with the same batch.
+//! - A failed write is repeated with the same batch. Large rows are dropped instead, and read again.
 //! - At most one batch is being written, and the reader stops once the next one is full.
 //! - While the gate is closed at a position, nothing at or after that position joins a batch.
 
@@ -22,7 +22,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use pgcapture_engine::{
     delivery::ledger::Ack,
     sink::{
-        collector::{Collector, Work, window},
+        collector::{Collector, window},
         error::SinkError,
     },
 };
@@ -35,7 +35,7 @@ pub use self::{
     reader::Gate,
     status::{State, Status},
 };
-use self::{resync::Resync, retry::Retry, target::TargetWriter};
+use self::{reader::Order, resync::Resync, retry::Retry, target::TargetWriter};
 use crate::{definition::Definition, host::Host};
 
 /// How often the writer checks for resync requests and for the end of their dump.
@@ -106,16 +106,18 @@ async fn write(
     mut target: TargetWriter,
     mut resync: Resync,
     retry: &mut Retry,
-    mut queue: mpsc::Receiver<Work>,
+    mut queue: mpsc::Receiver<Order>,
     acks: mpsc::Sender<Option<Ack>>,
 ) -> Result<Infallible, SinkError> {
     let mut polls = interval(RESYNC_POLL_INTERVAL);
     polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            Some(work) = queue.recv() => {
+            Some(Order { work, is_large }) = queue.recv() => {
                 let ack = work.ack;
+                retry.is_large_write_pending = is_large;
                 target.write(work, retry).await?;
+                retry.is_large_write_pending = false;
                 acks.send(ack).await.map_err(|_| reader::stopped())?;
             }
             _ = polls.tick() => {

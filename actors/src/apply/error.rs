@@ -61,6 +61,9 @@ pub enum ApplyError {
     /// A change conflicts with the target database.
     #[error("{0}")]
     Conflict(Box<Conflict>),
+    /// Other sinks or logical replicas need the memory that a large row takes.
+    #[error("the database has not accepted a large row in time, while others wait for its memory")]
+    Evicted,
     /// A change log entry cannot be decoded.
     #[error(transparent)]
     Malformed(#[from] MalformedBatch),
@@ -87,6 +90,7 @@ impl ApplyError {
             Self::ForeignPosition { .. } => &codes::FOREIGN_POSITION,
             Self::NoPosition { .. } => &codes::NO_POSITION,
             Self::Gap { .. } => &codes::GAP,
+            Self::Evicted => &codes::EVICTED,
             Self::Conflict(conflict) => conflict.error_code(),
             Self::BrokenLog { .. } | Self::Malformed(_) => &codes::BROKEN_LOG,
         }
@@ -110,7 +114,7 @@ impl ApplyError {
             Self::Postgres(error) => error.retry_policy(),
             // A terminated session may briefly keep holding the lock.
             Self::Position(_) => RetryPolicy::Retry,
-            Self::Copy(_) => RetryPolicy::Rebuild,
+            Self::Copy(_) | Self::Evicted => RetryPolicy::Rebuild,
             Self::Log(error) => match error {
                 LogError::Removed { .. }
                 | LogError::Corrupt { .. }

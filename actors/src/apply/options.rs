@@ -6,6 +6,7 @@ use pgcapture_engine::{apply::OnConflict, lsn::Lsn};
 
 use crate::{
     log::ChangeLog,
+    memory::Converter,
     postgres::{Config, Connection, PgError, Replication, apply::position::Position},
 };
 
@@ -50,6 +51,8 @@ pub struct ApplyOptions {
     pub has_owners: bool,
     /// The source from which stale tables are copied. With `None`, stale tables are only logged.
     pub upstream: Option<Arc<dyn Upstream>>,
+    /// An eviction of this converter ends the running attempt.
+    pub converter: Converter,
 }
 
 impl ApplyOptions {
@@ -65,6 +68,7 @@ impl ApplyOptions {
             transactions_max: 1_000,
             has_owners: true,
             upstream: None,
+            converter: Converter::default(),
         }
     }
 

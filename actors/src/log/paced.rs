@@ -6,23 +6,31 @@ use async_trait::async_trait;
 use pgcapture_engine::log::batch::Batch;
 
 use super::{ChangeLog, LogError, LogReader, view::View};
-use crate::memory::{ConversionPermit, MemoryBudget, attach};
+use crate::memory::{ConversionPermit, Converter, MemoryBudget, attach};
 
 /// Returns a view that passes on a large batch only when `memory` has room for its copies. The room
 /// is free again when the batch is dropped.
 #[must_use]
-pub fn paced(log: Arc<dyn ChangeLog>, memory: MemoryBudget) -> Arc<dyn ChangeLog> {
+pub fn paced(
+    log: Arc<dyn ChangeLog>,
+    memory: MemoryBudget,
+    converter: Converter,
+) -> Arc<dyn ChangeLog> {
     Arc::new(View {
         log,
-        with: memory,
+        with: (memory, converter),
         wrap,
     })
 }
 
-fn wrap(reader: Box<dyn LogReader>, memory: MemoryBudget) -> Box<dyn LogReader> {
+fn wrap(
+    reader: Box<dyn LogReader>,
+    (memory, converter): (MemoryBudget, Converter),
+) -> Box<dyn LogReader> {
     Box::new(PacedReader {
         reader,
         memory,
+        converter,
         waiting: None,
     })
 }
@@ -30,6 +38,7 @@ fn wrap(reader: Box<dyn LogReader>, memory: MemoryBudget) -> Box<dyn LogReader> 
 struct PacedReader {
     reader: Box<dyn LogReader>,
     memory: MemoryBudget,
+    converter: Converter,
     /// Stored here, so that a dropped call loses nothing.
     waiting: Option<(Batch, ConversionPermit)>,
 }
@@ -37,8 +46,9 @@ struct PacedReader {
 impl PacedReader {
     /// Returns a batch that is not large. A large one is left waiting.
     fn accept(&mut self, batch: Batch) -> Option<Batch> {
-        let large_rows = self.memory.large_rows();
-        let Some(permit) = large_rows.conversion_permit(batch.entries.len()) else {
+        let conversions = self.memory.conversions();
+        let Some(permit) = conversions.permit(batch.entries.len(), || self.converter.clone())
+        else {
             return Some(batch);
         };
         self.waiting = Some((batch, permit));

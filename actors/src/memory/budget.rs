@@ -19,6 +19,7 @@ use tokio::{
 };
 
 use super::{
+    conversions::Conversions,
     eviction::{Evictable, Evictor},
     large_rows::LargeRows,
 };
@@ -49,6 +50,7 @@ struct Inner {
     streaming_readers: Arc<Semaphore>,
     searches: Semaphore,
     large_rows: Arc<LargeRows>,
+    conversions: Arc<Conversions>,
     evictor: Evictor,
 }
 
@@ -84,6 +86,7 @@ impl MemoryBudget {
             streaming_readers: Arc::new(Semaphore::new(readers)),
             searches: Semaphore::new(readers.max(1)),
             large_rows: Arc::new(LargeRows::new(limit)),
+            conversions: Arc::new(Conversions::new(limit)),
             evictor: Evictor::default(),
         }))
     }
@@ -195,6 +198,10 @@ impl MemoryBudget {
         // Its change log is unavailable, which must not hold up the searches of other ones.
         drop(permit);
         search.await
+    }
+
+    pub(crate) fn conversions(&self) -> &Arc<Conversions> {
+        &self.0.conversions
     }
 
     pub(crate) fn large_rows(&self) -> &Arc<LargeRows> {

@@ -206,6 +206,8 @@ impl Planner {
 
     /// Writes all pending groups to `out`.
     pub fn drain(&mut self, out: &mut impl StatementSink) {
+        // The scratch buffer still holds the last row, which may be large.
+        self.scratch.shrink();
         for index in mem::take(&mut self.pending) {
             let Some(known) = self.tables.get_mut(index) else {
                 continue;

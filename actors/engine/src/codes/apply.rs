@@ -18,6 +18,7 @@ pub const ALL: &[&ErrorCode] = &[
     &DDL_WOULD_DROP,
     &RECOPY_REJECTED,
     &SUBSCRIPTION_RESERVED,
+    &EVICTED,
 ];
 
 pub const SECOND_APPLIER: ErrorCode = ErrorCode {
@@ -151,4 +152,12 @@ pub const SUBSCRIPTION_RESERVED: ErrorCode = ErrorCode {
            removal could make the replica lose them.",
     next: "use another consumer name, or manage the replica with the `replica` commands; `pgcapture replica ls` \
            lists the replicas",
+};
+
+pub const EVICTED: ErrorCode = ErrorCode {
+    code: "PGC-A16",
+    title: "a logical replica was interrupted to free memory",
+    text: "The replica's database took several seconds for a large row, while other replicas or sinks waited for \
+           that memory. The uncommitted changes are applied again, with twice as much time. Nothing is lost.",
+    next: "if it happens again, look for locks on the replica in `pg_stat_activity`, or raise `limits.memory`",
 };

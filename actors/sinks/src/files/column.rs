@@ -9,6 +9,7 @@ use parquet::{
         Int32Type, Int64Type,
     },
     errors::ParquetError,
+    file::properties::DEFAULT_PAGE_SIZE,
 };
 use pgcapture_engine::sink::{
     cells::Cell,
@@ -137,6 +138,14 @@ impl ColumnData {
     pub(super) fn push_bytes(&mut self, bytes: &[u8]) {
         self.level(1, true);
         self.put_bytes(bytes);
+    }
+
+    /// Returns whether a value that is not drained yet is larger than a Parquet page.
+    pub(super) fn has_large_value(&self) -> bool {
+        let starts = std::iter::once(&0).chain(&self.ends);
+        starts
+            .zip(&self.ends)
+            .any(|(start, end)| end - start > DEFAULT_PAGE_SIZE)
     }
 
     /// Adds a row to a field whose physical type is `INT64`.

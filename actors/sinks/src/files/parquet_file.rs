@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parquet::{
     basic::{Compression, LogicalType, Repetition, Type as Physical},
     errors::ParquetError,
-    file::properties::WriterProperties,
+    file::properties::{EnabledStatistics, WriterProperties},
     schema::types::{ColumnPath, Type},
 };
 use pgcapture_engine::sink::{
@@ -88,13 +88,16 @@ fn schema(columns: &[&mut ColumnData]) -> Result<Type, ParquetError> {
 }
 
 /// Only strings get a dictionary. For numbers and versions it costs time and rarely saves space.
+/// A column with large values gets no dictionary and no statistics, which both copy values.
 fn properties(columns: &[&mut ColumnData]) -> WriterProperties {
     let mut properties = WriterProperties::builder()
         .set_compression(Compression::SNAPPY)
         .set_dictionary_enabled(false);
-    for ColumnData { field, .. } in columns {
-        if field.scalar == Scalar::String && field.name != VERSION {
-            let path = ColumnPath::new(vec![field.name.clone()]);
+    for data in columns {
+        let path = ColumnPath::new(vec![data.field.name.clone()]);
+        if data.has_large_value() {
+            properties = properties.set_column_statistics_enabled(path, EnabledStatistics::None);
+        } else if data.field.scalar == Scalar::String && data.field.name != VERSION {
             properties = properties.set_column_dictionary_enabled(path, true);
         }
     }

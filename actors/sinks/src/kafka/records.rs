@@ -29,6 +29,9 @@ const NULL_KEY_WITH_SCHEMA: &str = r#"{"schema":null,"payload":null}"#;
 /// An upper bound for the framing of a batch with one record, and for the names of its headers.
 const OVERHEAD_BYTES: usize = 160;
 
+/// The most that the buffer for values keeps between batches.
+const RETAINED_BYTES_MAX: usize = 1 << 20;
+
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Record<'a> {
     /// `None` selects the partition by the key's hash.
@@ -107,6 +110,12 @@ impl Records {
             version: Some(&self.version),
             other_key: header.map(|name| (name, self.other_key.as_str())),
         })
+    }
+
+    /// Frees the memory that a large event has taken.
+    pub(super) fn shrink(&mut self) {
+        self.value.clear();
+        self.value.shrink_to(RETAINED_BYTES_MAX);
     }
 
     /// Returns the name of the header for `other_key`, if the row is half of a key change.

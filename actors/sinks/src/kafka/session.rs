@@ -152,6 +152,7 @@ impl Session {
             self.producer.begin()?;
             let outcome = self.send_stamp(position).and_then(|()| {
                 let rejected = send(self)?;
+                self.records.shrink();
                 if rejected.is_empty() {
                     self.producer.commit()?;
                 }

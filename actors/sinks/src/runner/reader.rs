@@ -2,7 +2,10 @@
 
 use std::convert::Infallible;
 
-use futures_util::FutureExt as _;
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, OptionFuture},
+};
 use pgcapture_engine::{
     codes::sink,
     delivery::ledger::Ack,
@@ -23,8 +26,18 @@ use crate::host::{Host, Subscription};
 
 const OUTDATED_RANGE: &str = "the sink's target already has newer changes";
 
+const EVICTED: &str =
+    "the target has not accepted a large row in time, while others wait for its memory";
+
 /// The position before which the sink must wait, while its target is being verified.
 pub type Gate = watch::Receiver<Option<Lsn>>;
+
+/// What the reader sends to the writer.
+pub(super) struct Order {
+    pub(super) work: Work,
+    /// Whether the sink holds large rows, which it must not keep while its target is down.
+    pub(super) is_large: bool,
+}
 
 /// The error of a half whose other half has stopped.
 pub(super) fn stopped() -> SinkError {
@@ -37,39 +50,47 @@ pub(super) async fn read(
     mut collector: Collector,
     host: &dyn Host,
     mut gate: Gate,
-    writer: mpsc::Sender<Work>,
+    writer: mpsc::Sender<Order>,
     mut acks: mpsc::Receiver<Option<Ack>>,
 ) -> Result<Infallible, SinkError> {
     let started = Instant::now();
     let mut is_writing = false;
     // The messages that have arrived, and wait for the gate.
     let mut held: Option<Delivery> = None;
-    // The memory permits of the large rows that are being collected, and being written.
-    let (mut collected_permits, mut written_permits) = (Vec::new(), Vec::new());
+    // The memory permit of large rows. Nothing more is read until they are written.
+    let mut permit: Option<BoxFuture<'static, ()>> = None;
     loop {
-        let can_read = collector.has_room() && held.is_none();
+        let can_read = collector.has_room() && held.is_none() && permit.is_none();
         // Messages that have already arrived join the batch, even if it is due.
         let mut arrived = can_read
             .then(|| subscription.next().now_or_never())
             .flatten();
         if arrived.is_none() {
-            // A verification waits for the batch, so the batch does not wait until it is due.
-            if !is_writing && gate.borrow().is_some() {
-                collector.seal();
-            }
-            if !is_writing && let Some(work) = collector.take(started.elapsed())? {
-                writer.send(work).await.map_err(|_| stopped())?;
-                is_writing = true;
-                written_permits.append(&mut collected_permits);
+            if !is_writing {
+                // Others wait for the batch, so it does not wait until it is due.
+                if gate.borrow().is_some() || permit.is_some() {
+                    collector.seal();
+                }
+                if let Some(work) = collector.take(started.elapsed())? {
+                    let is_large = permit.is_some();
+                    writer
+                        .send(Order { work, is_large })
+                        .await
+                        .map_err(|_| stopped())?;
+                    is_writing = true;
+                } else {
+                    permit = None;
+                }
             }
             let due = collector.due().filter(|_| !is_writing);
+            let can_read = collector.has_room() && held.is_none() && permit.is_none();
             tokio::select! {
-                bytes = subscription.next(), if collector.has_room() && held.is_none() => {
-                    arrived = Some(bytes);
+                bytes = subscription.next(), if can_read => arrived = Some(bytes),
+                Some(()) = OptionFuture::from(permit.as_mut()) => {
+                    return Err(SinkError::new(&sink::UNAVAILABLE, EVICTED));
                 }
                 ack = acks.recv() => {
                     is_writing = false;
-                    written_permits.clear();
                     if let Some(ack) = ack.ok_or_else(stopped)? {
                         subscription.ack(ack).await?;
                     }
@@ -79,7 +100,7 @@ pub(super) async fn read(
             }
         }
         if let Some(bytes) = arrived.transpose()? {
-            collected_permits.extend(subscription.take_permit());
+            permit = subscription.take_permit();
             let malformed =
                 |error: MalformedBatch| SinkError::new(&sink::NO_STREAM, error.to_string());
             let delivery = frames::parse(&bytes).map_err(malformed)?;

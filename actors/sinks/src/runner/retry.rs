@@ -28,6 +28,8 @@ pub(super) struct Retry {
     failing_since: Option<Instant>,
     idle_since: Option<Instant>,
     status: watch::Sender<Status>,
+    /// Whether large rows are being written, or the previous session ended at such rows.
+    pub(super) is_large_write_pending: bool,
 }
 
 impl Retry {
@@ -39,6 +41,7 @@ impl Retry {
             failing_since: None,
             idle_since: None,
             status,
+            is_large_write_pending: false,
         }
     }
 
@@ -84,6 +87,10 @@ impl Retry {
 
     /// Records that the target and the session are open.
     pub(super) fn idled(&mut self) {
+        // The sink is not idle, but waits for its turn at the rows that have failed.
+        if self.is_large_write_pending {
+            return;
+        }
         let idle_for = self.idle_since.get_or_insert_with(Instant::now).elapsed();
         if self.failing_since.is_none() || idle_for >= IDLE_RESET {
             self.succeeded();

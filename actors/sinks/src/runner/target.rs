@@ -241,8 +241,11 @@ impl TargetWriter {
         batch.position = batch.position.max(self.stored);
         let position = batch.position;
         let mut batch = Arc::new(batch);
+        // A new session would write the same dead letters again.
+        let mut may_give_up = retry.is_large_write_pending && dead_letters.is_empty();
         while !batch.events.is_empty() {
-            let (written, rejected) = self.write_batch(&batch, retry).await?;
+            let (written, rejected) = self.write_batch(&batch, retry, may_give_up).await?;
+            may_give_up = false;
             let mut rest = Batch {
                 events: Vec::new(),
                 position,
@@ -274,11 +277,13 @@ impl TargetWriter {
     }
 
     /// Retries until the target takes or rejects the batch. Returns the number of leading events that
-    /// need no repeat, and the reasons of the rejected events by index.
+    /// need no repeat, and the reasons of the rejected events by index. With `may_give_up`, the first
+    /// failure ends the session, which frees the batch's memory.
     async fn write_batch(
         &mut self,
         batch: &Arc<Batch>,
         retry: &mut Retry,
+        may_give_up: bool,
     ) -> Result<(usize, BTreeMap<usize, String>), SinkError> {
         let advances = batch.position > self.stored;
         loop {
@@ -292,7 +297,9 @@ impl TargetWriter {
                     return Ok((written, events.into_iter().collect()));
                 }
                 // Only a new session can continue from the position of another instance.
-                Err(WriteError::Failed(error)) if error.code.code == sink::FENCED.code => {
+                Err(WriteError::Failed(error))
+                    if may_give_up || error.code.code == sink::FENCED.code =>
+                {
                     return Err(error);
                 }
                 Err(WriteError::Failed(error)) => {

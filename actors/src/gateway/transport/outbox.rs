@@ -20,7 +20,7 @@ use crate::{
         error::CaptureError,
         writer::{Chunk, Frames},
     },
-    memory::{ConversionPermit, Evictable, MemoryBudget},
+    memory::{ConversionPermit, Converter, Evictable, MemoryBudget},
 };
 
 /// Returns whether the session holds rows outside its outbox that wait for the consumer.
@@ -117,10 +117,8 @@ impl Outbox {
         let bytes = match frames.slice_bytes {
             None => frames.pieces.pop_front().unwrap_or_default(),
             Some(_) if self.is_local => {
-                let mut permit = state.permit.take().or_else(|| {
-                    let large_rows = self.session.get()?.memory.large_rows();
-                    large_rows.conversion_permit(frames.len())
-                });
+                let requested = state.permit.take().filter(|it| !it.is_revoked());
+                let mut permit = requested.or_else(|| self.request_permit(frames.len()));
                 if permit
                     .as_mut()
                     .is_some_and(|it| it.poll_unpin(cx).is_pending())
@@ -141,6 +139,15 @@ impl Outbox {
             bytes,
             message_count,
         })))
+    }
+
+    fn request_permit(&self, bytes: usize) -> Option<ConversionPermit> {
+        let session = self.session.get()?;
+        session.memory.conversions().permit(bytes, || {
+            let SubscriptionId { stream, consumer } =
+                session.subscription.clone().unwrap_or_default();
+            Converter::named(format!("{stream}/{consumer}"))
+        })
     }
 
     pub(super) fn take_permit(&self) -> Option<ConversionPermit> {

@@ -16,7 +16,7 @@ use pgcapture_actors::{
     copy::{CopyError, CopyOptions, STREAMS_MAX, copy},
     cursors::{Cursor, CursorStore, SubscriptionId},
     log::{ChangeLog, gate::Gate, paced::paced, routed::RoutedLog, selected::selected},
-    memory::MemoryBudget,
+    memory::{Converter, MemoryBudget},
     postgres,
     supervise::{TaskKind, spawn},
 };
@@ -232,9 +232,11 @@ impl Worker {
         if !self.follower.tables.is_empty() {
             log = selected(log, patterns(&self.follower));
         }
-        let log = paced(log, self.memory.clone());
+        let converter = Converter::named(self.follower.name.clone());
+        let log = paced(log, self.memory.clone(), converter.clone());
         let mut options = ApplyOptions::new(log, self.target()?, self.follower.log_id());
         options.on_conflict = self.follower.on_conflict.into();
+        options.converter = converter;
         options.has_owners = self.follower.is_whole;
         options.upstream = Some(self.upstream()?);
         let name = &self.follower.name;

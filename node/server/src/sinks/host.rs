@@ -11,6 +11,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use pgcapture_actors::{
     causes::with_causes,
     dump::{DumpRequest, TableRequest},
@@ -307,8 +308,8 @@ impl Subscription for Session {
         frames.ok_or_else(ended)
     }
 
-    fn take_permit(&mut self) -> Option<Box<dyn Send>> {
-        Some(Box::new(self.session.take_permit()?))
+    fn take_permit(&mut self) -> Option<BoxFuture<'static, ()>> {
+        Some(Box::pin(self.session.take_permit()?.hold()))
     }
 
     async fn ack(&mut self, ack: Ack) -> Result<(), SinkError> {

@@ -5,6 +5,7 @@
 //! sets the number of consumers that catch up.
 
 mod large_rows;
+mod sinks;
 
 use std::{
     cell::Cell,
@@ -56,6 +57,21 @@ fn limits() -> String {
 
 fn limited() -> NodeSetup {
     Node::setup(PROGRAM).config(&limits())
+}
+
+/// Returns the ids of the rows, and the bytes of each.
+fn backlog() -> (Vec<i64>, usize) {
+    sized(
+        ((1..=2).collect(), 9_000_000),
+        ((1..=8).collect(), 10_000_000),
+    )
+}
+
+/// Runs a command for each of the names `n0`, `n1` and so on, all at once.
+async fn run_each(node: &Node, count: usize, line: &str) -> Result<()> {
+    let lines = (0..count).map(|number| line.replace("NAME", &format!("n{number}")));
+    let running = lines.map(async |line| node.run(&line).await);
+    try_join_all(running).await.map(drop)
 }
 
 /// Inserts each row in its own transaction, and waits until `owner` has captured it. Returns for

@@ -1,55 +1,21 @@
-//! `limits.memory` holds when large rows go to sinks, logical replicas, dumps, forwarded sessions
+//! `limits.memory` holds when large rows go to logical replicas, dumps, forwarded sessions
 //! and readers of a missing range.
 
 use futures_util::future::try_join_all;
-use pgcapture_harness::{Capture, Cluster, Harness, Node, Result, Server, until};
+use pgcapture_harness::{Capture, Cluster, Harness, Result, Server, Session, until};
+use serde_json::Value;
 
 use super::{
-    assert_within_limit, insert, limited, limits, metric, narrow_channel, open, read_until, sized,
+    assert_within_limit, backlog, insert, limited, metric, narrow_channel, open, read_until,
+    run_each, sized,
 };
 use crate::{
     T,
-    support::{
-        clusters::LONG_TIMEOUTS,
-        setups::captured_by,
-        sinks::{JSON, SinkFixture},
-    },
+    support::{clusters::LONG_TIMEOUTS, setups::captured_by},
 };
 
-/// Returns the ids of the rows, and the bytes of each.
-fn backlog() -> (Vec<i64>, usize) {
-    sized(
-        ((1..=2).collect(), 9_000_000),
-        ((1..=8).collect(), 10_000_000),
-    )
-}
-
-/// Runs a command for each of the names `n0`, `n1` and so on, all at once.
-async fn run_each(node: &Node, count: usize, line: &str) -> Result<()> {
-    let lines = (0..count).map(|number| line.replace("NAME", &format!("n{number}")));
-    let running = lines.map(async |line| node.run(&line).await);
-    try_join_all(running).await.map(drop)
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn sinks_take_turns_at_large_rows() -> Result<()> {
-    let (sinks, (ids, row_bytes)) = (sized(6, 12), backlog());
-    let it = SinkFixture::configured(T, &limits()).await?;
-    for number in 0..sinks {
-        let add = format!("sink add n{number} --to $LAKE/n{number} {JSON}\nsink pause n{number}");
-        it.node.run(&add).await?;
-    }
-    insert(&it.server, &it.node, &ids, row_bytes).await?;
-    run_each(&it.node, sinks, "sink resume NAME").await?;
-    for number in 0..sinks {
-        let show = format!("sink show n{number}");
-        it.node.until(&show, |it| it["rows"] == ids.len()).await?;
-    }
-    assert_within_limit(&it.node).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn logical_replicas_take_turns_at_large_rows() -> Result<()> {
+async fn logical_replicas_take_turns_at_large_rows_while_most_are_locked() -> Result<()> {
     let (replicas, (ids, row_bytes)) = (sized(3, 12), backlog());
     let (harness, copies) = tokio::try_join!(captured_by(limited()), Server::start())?;
     let mut sessions = Vec::new();
@@ -62,17 +28,34 @@ async fn logical_replicas_take_turns_at_large_rows() -> Result<()> {
         sessions.push(copies.session(&name).await?);
     }
     insert(&harness.server, &harness.node, &ids, row_bytes).await?;
-    run_each(&harness.node, replicas, "replica resume NAME").await?;
+    let (locked, free) = sessions.split_at(replicas - 1);
+    for session in locked {
+        session.sql("BEGIN; LOCK t").await?;
+    }
+    let node = &harness.node;
+    run_each(node, locked.len(), "replica resume NAME").await?;
+    let is_evicted = |it: &Value| it["trouble"]["code"] == "PGC-A16";
+    let listed = |it: &Value| it.as_array().is_some_and(|all| all.iter().any(is_evicted));
+    node.until("replica ls", listed).await?;
+    node.run(&format!("replica resume n{}", locked.len()))
+        .await?;
     let (query, wanted) = (
         "SELECT coalesce(sum(octet_length(v)), 0) FROM t",
-        ids.len() * row_bytes,
+        (ids.len() * row_bytes).to_string(),
     );
-    for session in sessions {
+    let until_complete = async |session: &Session| {
         until(query, async || {
             let bytes = session.value(query).await.map_err(|it| it.to_string())?;
-            (bytes == wanted.to_string()).then_some(()).ok_or(bytes)
+            (bytes == wanted).then_some(()).ok_or(bytes)
         })
-        .await?;
+        .await
+    };
+    until_complete(&free[0]).await?;
+    for session in locked {
+        session.sql("COMMIT").await?;
+    }
+    for session in locked {
+        until_complete(session).await?;
     }
     assert_within_limit(&harness.node).await
 }

@@ -1,0 +1,282 @@
+//! Makes sinks and logical replicas take turns at large rows, of which each makes several copies.
+//!
+//! A converter whose target is slow or locked is evicted when others wait, and starts again from its
+//! position. Converters that were evicted recently share half of the room, so they cannot stop the rest.
+
+use std::{
+    collections::BTreeMap,
+    pin::Pin,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use pgcapture_engine::memory::{MemoryLimit, conversion_allowed};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit, oneshot, watch},
+    time::{Instant, sleep},
+};
+
+use crate::supervise::{Task, TaskKind, spawn};
+
+/// Bytes per permit of the semaphores.
+const UNIT_BYTES: usize = 1_024;
+
+/// How long an evicted converter has to drop its rows, before its room is reused regardless.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Evictions are forgotten after this time, plus [`HISTORY_TURNS`] times the allowance they led to.
+const HISTORY_RETENTION: Duration = Duration::from_mins(10);
+const HISTORY_TURNS: u32 = 8;
+
+/// A sink or a logical replica.
+#[derive(Clone, Debug, Default)]
+pub struct Converter {
+    name: String,
+    evictions: watch::Sender<()>,
+}
+
+impl Converter {
+    /// `name` must be unique on the node, and stay the same across restarts of the converter.
+    #[must_use]
+    pub fn named(name: String) -> Self {
+        Self {
+            name,
+            ..Self::default()
+        }
+    }
+
+    /// Completes at the first eviction after this call. The converter must then drop its rows.
+    pub fn evicted(&self) -> impl Future<Output = ()> + use<> {
+        next_eviction(self.evictions.subscribe())
+    }
+}
+
+async fn next_eviction(mut evictions: watch::Receiver<()>) {
+    if evictions.changed().await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}
+
+/// The large rows that one node converts.
+#[derive(Debug)]
+pub(crate) struct Conversions {
+    limit: MemoryLimit,
+    all: Room,
+    /// Converters with recent evictions need room here too.
+    slow: Room,
+    /// The number of recent evictions of each converter, and the time of the last one.
+    history: Mutex<BTreeMap<String, (u32, Instant)>>,
+}
+
+#[derive(Debug)]
+struct Room {
+    units: u32,
+    semaphore: Semaphore,
+    waiting: watch::Sender<usize>,
+}
+
+/// Counts one waiter of a [`Room`] until it is dropped.
+struct Waiting<'a>(&'a watch::Sender<usize>);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.send_modify(|count| *count -= 1);
+    }
+}
+
+impl Room {
+    fn new(bytes: usize) -> Self {
+        let units = units_of(bytes).clamp(1, 1 << 28);
+        Self {
+            units,
+            semaphore: Semaphore::new(units as usize),
+            waiting: watch::Sender::new(0),
+        }
+    }
+
+    /// Never returns `None`, because the semaphore is never closed.
+    async fn enter(&self, units: u32) -> Option<SemaphorePermit<'_>> {
+        let units = units.min(self.units);
+        if let Ok(permit) = self.semaphore.try_acquire_many(units) {
+            return Some(permit);
+        }
+        self.waiting.send_modify(|count| *count += 1);
+        let _waiting = Waiting(&self.waiting);
+        self.semaphore.acquire_many(units).await.ok()
+    }
+
+    async fn until_wanted(&self) {
+        // The sender outlives this call, so waiting cannot fail.
+        drop(self.waiting.subscribe().wait_for(|count| *count > 0).await);
+    }
+}
+
+fn units_of(bytes: usize) -> u32 {
+    u32::try_from(bytes / UNIT_BYTES).unwrap_or(u32::MAX)
+}
+
+impl Conversions {
+    pub(super) fn new(limit: MemoryLimit) -> Self {
+        Self {
+            limit,
+            all: Room::new(limit.large_rows()),
+            slow: Room::new(limit.large_rows() / 2),
+            history: Mutex::default(),
+        }
+    }
+
+    /// Queues for the conversion of a batch of `bytes`. Returns `None` for a batch that is not large.
+    pub(crate) fn permit(
+        self: &Arc<Self>,
+        bytes: usize,
+        converter: impl FnOnce() -> Converter,
+    ) -> Option<ConversionPermit> {
+        if bytes <= self.limit.large_batch() {
+            return None;
+        }
+        let (converter, (grant, granted)) = (converter(), oneshot::channel());
+        let evictions = converter.evictions.subscribe();
+        // A task holds the room, so that it is released even if the permit's owner is not polled.
+        let turn = Arc::clone(self).take_turn(units_of(bytes), converter, grant);
+        Some(ConversionPermit {
+            granted,
+            evictions,
+            _task: spawn(TaskKind::Heap, "large row", turn),
+        })
+    }
+
+    async fn take_turn(
+        self: Arc<Self>,
+        units: u32,
+        converter: Converter,
+        grant: oneshot::Sender<()>,
+    ) {
+        let (evictions, units) = {
+            let history = self.recent_evictions();
+            let evictions = history.get(&converter.name).map_or(0, |(count, _)| *count);
+            // Beside a slow converter, half of the room must be enough for a row of any size.
+            let units_max = if history.is_empty() {
+                u32::MAX
+            } else {
+                self.slow.units
+            };
+            (evictions, units.min(units_max))
+        };
+        let (room, _slow) = match evictions {
+            0 => (&self.all, None),
+            _ => (&self.slow, self.slow.enter(units).await),
+        };
+        let _all = self.all.enter(units).await;
+        if grant.send(()).is_err() {
+            return;
+        }
+        sleep(conversion_allowed(evictions)).await;
+        room.until_wanted().await;
+        let record = (evictions.saturating_add(1), Instant::now());
+        self.recent_evictions().insert(converter.name, record);
+        metrics::counter!("pgcapture_memory_evictions_total").increment(1);
+        converter.evictions.send_replace(());
+        sleep(RELEASE_TIMEOUT).await;
+    }
+
+    /// Ignores poisoning: no code that holds the lock can panic.
+    fn recent_evictions(&self) -> MutexGuard<'_, BTreeMap<String, (u32, Instant)>> {
+        let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+        history.retain(|_, (count, last)| {
+            let turns = conversion_allowed(*count).saturating_mul(HISTORY_TURNS);
+            last.elapsed() < HISTORY_RETENTION.saturating_add(turns)
+        });
+        history
+    }
+}
+
+/// Completes when a large batch may be converted. Keep it until the batch is written.
+#[derive(Debug)]
+pub struct ConversionPermit {
+    granted: oneshot::Receiver<()>,
+    evictions: watch::Receiver<()>,
+    _task: Task<()>,
+}
+
+impl ConversionPermit {
+    /// Keeps the permit until its converter is evicted.
+    pub async fn hold(self) {
+        next_eviction(self.evictions.clone()).await;
+    }
+
+    pub(crate) fn is_revoked(&self) -> bool {
+        // The task drops its sender after an eviction.
+        self.evictions.has_changed().unwrap_or(true)
+    }
+}
+
+impl Future for ConversionPermit {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        // The sender is dropped early only when the runtime shuts down.
+        Pin::new(&mut self.granted).poll(cx).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pgcapture_engine::memory::STALL_MIN;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+    const MOMENT: Duration = Duration::from_millis(10);
+    const HOUR: Duration = Duration::from_hours(1);
+
+    /// Rows above 1 MiB are large, and 16 MiB of them fit.
+    fn conversions() -> Arc<Conversions> {
+        Arc::new(Conversions::new(MemoryLimit(128 * MIB)))
+    }
+
+    fn permit(conversions: &Arc<Conversions>, mib: usize, name: &str) -> ConversionPermit {
+        let converter = || Converter::named(name.to_owned());
+        conversions.permit(mib * MIB, converter).unwrap()
+    }
+
+    async fn is_granted(permit: &mut ConversionPermit) -> bool {
+        timeout(MOMENT, permit).await.is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_permit_is_kept_for_any_time_until_another_converter_waits() {
+        let conversions = conversions();
+        assert!(conversions.permit(MIB, Converter::default).is_none());
+        let mut first = permit(&conversions, 100, "a");
+        assert!(is_granted(&mut first).await);
+        sleep(HOUR).await;
+        assert!(!first.is_revoked());
+        let mut second = permit(&conversions, 10, "b");
+        assert!(!is_granted(&mut second).await);
+        assert!(timeout(MOMENT, first.hold()).await.is_ok());
+        assert!(is_granted(&mut second).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn evicted_converters_get_more_time_and_leave_room_for_the_others() {
+        let conversions = conversions();
+        let mut permits = ["a", "b", "c"].map(|name| Some(permit(&conversions, 100, name)));
+        for first in &mut permits[..2] {
+            let held = timeout(STALL_MIN + MOMENT, first.take().unwrap().hold());
+            assert!(held.await.is_ok());
+        }
+        drop(permits);
+        let (mut a, mut b) = (
+            permit(&conversions, 100, "a"),
+            permit(&conversions, 100, "b"),
+        );
+        assert!(is_granted(&mut a).await && !is_granted(&mut b).await);
+        assert!(is_granted(&mut permit(&conversions, 100, "c")).await);
+        sleep(STALL_MIN).await;
+        assert!(!a.is_revoked());
+        assert!(timeout(STALL_MIN, a.hold()).await.is_ok());
+        assert!(is_granted(&mut b).await);
+    }
+}

@@ -1,0 +1,112 @@
+//! `limits.memory` holds when many sinks of each kind write large rows, and when their target is down.
+
+use pgcapture_harness::{
+    Result,
+    targets::{
+        clickhouse::{ClickHouse, PASSWORD},
+        kafka::Kafka,
+        webhook::{Receiver, SECRET},
+    },
+};
+
+use super::{assert_within_limit, backlog, insert, limits, run_each, sized};
+use crate::{
+    T,
+    support::sinks::{JSON, SinkFixture},
+};
+
+fn sink_count() -> usize {
+    sized(6, 12)
+}
+
+/// Adds paused sinks with `options`, in which `NAME` stands for each sink's name. Then inserts `ids`.
+async fn prepare(it: &SinkFixture, options: &str, ids: &[i64], row_bytes: usize) -> Result<()> {
+    for number in 0..sink_count() {
+        let add = format!("sink add NAME {options}\nsink pause NAME");
+        it.node
+            .run(&add.replace("NAME", &format!("n{number}")))
+            .await?;
+    }
+    insert(&it.server, &it.node, ids, row_bytes).await.map(drop)
+}
+
+async fn until_written(it: &SinkFixture, rows: usize) -> Result<()> {
+    for number in 0..sink_count() {
+        let show = format!("sink show n{number}");
+        it.node.until(&show, |it| it["rows"] == rows).await?;
+    }
+    assert_within_limit(&it.node).await
+}
+
+async fn take_turns(it: &SinkFixture, options: &str) -> Result<()> {
+    let (ids, row_bytes) = backlog();
+    prepare(it, options, &ids, row_bytes).await?;
+    run_each(&it.node, sink_count(), "sink resume NAME").await?;
+    until_written(it, ids.len()).await
+}
+
+async fn fixture() -> Result<SinkFixture> {
+    SinkFixture::configured(T, &limits()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn json_files_take_turns_at_large_rows() -> Result<()> {
+    take_turns(&fixture().await?, &format!("--to $LAKE/NAME {JSON}")).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn webhooks_that_are_down_keep_no_large_rows() -> Result<()> {
+    if !Receiver::available()? {
+        return Ok(());
+    }
+    let ((mut receiver, it), (ids, row_bytes)) =
+        (tokio::try_join!(Receiver::start(), fixture())?, backlog());
+    let (url, secret) = (receiver.url("/NAME"), it.secret("webhook", SECRET)?);
+    let options = format!("--to {url} --secret {secret} --option max_body_bytes=16MiB");
+    prepare(&it, &options, &ids, row_bytes).await?;
+    receiver.kill().await?;
+    run_each(&it.node, sink_count(), "sink resume NAME").await?;
+    for number in 0..sink_count() {
+        it.until_error(&format!("n{number}"), "retrying", "PGC-K05")
+            .await?;
+    }
+    receiver.restart().await?;
+    until_written(&it, ids.len()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; docs/memory.md has the command"]
+async fn parquet_files_take_turns_at_large_rows() -> Result<()> {
+    take_turns(&fixture().await?, "--to $LAKE/NAME").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; docs/memory.md has the command"]
+async fn clickhouse_sinks_take_turns_at_large_rows() -> Result<()> {
+    if !ClickHouse::available()? {
+        return Ok(());
+    }
+    let (clickhouse, it) = tokio::try_join!(ClickHouse::start(), fixture())?;
+    let (url, password) = (clickhouse.url("NAME"), it.secret("clickhouse", PASSWORD)?);
+    take_turns(&it, &format!("--to {url} --password {password}")).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; docs/memory.md has the command"]
+async fn kafka_sinks_take_turns_at_large_rows() -> Result<()> {
+    if !Kafka::available()? {
+        return Ok(());
+    }
+    let (kafka, it) = tokio::try_join!(Kafka::start(), fixture())?;
+    let bytes_max = "16777216";
+    for topic in (0..sink_count()).map(|number| format!("n{number}.public.t")) {
+        kafka
+            .create_topic(&topic, 1, &[("max.message.bytes", bytes_max)])
+            .await?;
+    }
+    let options = format!(
+        "--to {} --option max_record_bytes={bytes_max}",
+        kafka.url("NAME")
+    );
+    take_turns(&it, &options).await
+}
