@@ -154,7 +154,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The newest captured change of {{ $labels.source }} is {{ $value | humanizeDuration }} old, and more are waiting.
+          summary: The capture of {{ $labels.source }} is {{ $value | humanizeDuration }} behind.
           runbook: docs/alerts.md#pgcapturesourcelagging
 
       - alert: PgcaptureSourceWarning

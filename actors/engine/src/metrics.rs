@@ -54,7 +54,7 @@ pub const GROUPS: &[MetricGroup] = parts! {
         Gauge pgcapture_slot_lag_bytes(source slot) "Bytes of WAL that the server has written but that are \
              not yet in the change log.";
         Gauge pgcapture_slot_lag_seconds(source slot)
-            "Age of the newest durable transaction while the source is lagging; otherwise 0.";
+            "Time since the change log last had every committed change, at most; 0 without a lag.";
         Gauge pgcapture_slot_received_lsn_bytes(source slot) "LSN up to which WAL has been received.";
         Gauge pgcapture_slot_confirmed_lsn_bytes(source slot) "LSN confirmed to PostgreSQL, which may remove \
              the WAL before it.";

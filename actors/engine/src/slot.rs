@@ -4,6 +4,7 @@ pub mod advance;
 pub mod confirm;
 pub mod delay;
 pub mod fence;
+pub mod freshness;
 pub mod history;
 pub mod mark;
 pub mod mode;

@@ -159,6 +159,11 @@ impl Definition {
         self.format == Format::Debezium
     }
 
+    /// Returns whether the format takes twice the usual memory to encode a large row.
+    pub(crate) fn is_heavy(&self) -> bool {
+        self.format == Format::Parquet
+    }
+
     /// Stops replacing another sink's position. A takeover counts only for the first start.
     pub(crate) const fn end_takeover(&mut self) {
         self.writer.takes_over = false;

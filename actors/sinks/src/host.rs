@@ -65,6 +65,9 @@ pub trait Subscription: Send {
     /// Waits for the next gRPC frames of `CaptureMessage`. Cancellation-safe.
     async fn next(&mut self) -> Result<Bytes, SinkError>;
 
+    /// Declares that the sink needs twice the usual memory to convert a large row.
+    fn mark_heavy(&self) {}
+
     /// Returns the memory permit for the frames that [`Self::next`] has just returned, if they needed
     /// one. Drop it once their rows are written. It completes if the node needs the memory earlier.
     fn take_permit(&mut self) -> Option<BoxFuture<'static, ()>> {

@@ -92,6 +92,9 @@ async fn run_session(
     let subscription = host
         .subscribe(parameters, window(&collecting.batching))
         .await?;
+    if definition.is_heavy() {
+        subscription.mark_heavy();
+    }
     let collector = Collector::new(collecting, position);
     let (work_tx, work) = mpsc::channel(1);
     let (acks_tx, acks) = mpsc::channel(1);

@@ -141,6 +141,10 @@ impl SlotWatch {
         self.parts.status.send_modify(|status| {
             status.wal_retained_bytes = retained;
             status.server_end_lsn = status.server_end_lsn.max(server_end);
+            let captured = status.durable_lsn.max(status.confirmed_lsn);
+            status
+                .freshness
+                .observe(captured, server_end, crate::clock::now());
         });
         let is_over = spec
             .wal_guard

@@ -5,7 +5,7 @@ use std::{error::Error, sync::Arc};
 use pgcapture_engine::{
     codes::ErrorCode,
     lsn::{Lsn, PgTime},
-    slot::{delay::Delays, wal_guard::WalForecast},
+    slot::{delay::Delays, freshness::Freshness, wal_guard::WalForecast},
 };
 use tokio::sync::watch;
 use tracing::warn;
@@ -29,6 +29,7 @@ pub struct AgentStatus {
     pub server_end_lsn: Lsn,
     /// Commit time of the newest durable transaction, or zero if unknown.
     pub commit_time: PgTime,
+    pub freshness: Freshness,
     /// The slot's retained WAL at the last probe, or 0 if unknown.
     pub wal_retained_bytes: u64,
     /// Retained WAL relative to its limit. All zeros if there is no limit.

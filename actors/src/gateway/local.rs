@@ -88,6 +88,11 @@ impl LocalSession {
         Ok(chunk.map(|chunk| chunk.bytes))
     }
 
+    /// Declares that the consumer needs twice the usual memory to convert a large row.
+    pub fn mark_heavy(&self) {
+        self.deliveries.mark_heavy();
+    }
+
     /// Returns the permit for the last messages, if they are large. Keep it until they are written.
     pub fn take_permit(&mut self) -> Option<ConversionPermit> {
         self.deliveries.take_permit()

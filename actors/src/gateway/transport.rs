@@ -70,6 +70,10 @@ pub struct Deliveries {
 }
 
 impl Deliveries {
+    pub(super) fn mark_heavy(&self) {
+        self.outbox.mark_heavy();
+    }
+
     pub(super) fn take_permit(&self) -> Option<ConversionPermit> {
         self.outbox.take_permit()
     }

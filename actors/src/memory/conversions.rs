@@ -33,6 +33,8 @@ const HISTORY_TURNS: u32 = 8;
 #[derive(Clone, Debug, Default)]
 pub struct Converter {
     name: String,
+    /// Whether it makes about twice as many copies of a row as others, and needs twice the room.
+    pub(crate) is_heavy: bool,
     evictions: watch::Sender<()>,
 }
 
@@ -138,7 +140,8 @@ impl Conversions {
         let (converter, (grant, granted)) = (converter(), oneshot::channel());
         let evictions = converter.evictions.subscribe();
         // A task holds the room, so that it is released even if the permit's owner is not polled.
-        let turn = Arc::clone(self).take_turn(units_of(bytes), converter, grant);
+        let units = units_of(bytes << u8::from(converter.is_heavy));
+        let turn = Arc::clone(self).take_turn(units, converter, grant);
         Some(ConversionPermit {
             granted,
             evictions,

@@ -291,8 +291,12 @@ impl ColumnData {
         Ok(())
     }
 
-    fn byte_arrays<T: From<ByteArray>>(&self) -> Vec<T> {
-        let (bytes, mut start) = (Bytes::copy_from_slice(&self.bytes), 0);
+    fn byte_arrays<T: From<ByteArray>>(&mut self) -> Vec<T> {
+        let bytes = match self.has_large_value() {
+            true => Bytes::from(std::mem::take(&mut self.bytes)),
+            false => Bytes::copy_from_slice(&self.bytes),
+        };
+        let mut start = 0;
         let ranges = self
             .ends
             .iter()
@@ -321,9 +325,13 @@ impl ColumnData {
             Physical::INT64 | Physical::INT96 => self.write_as::<Int64Type>(&self.int64s, to),
             Physical::FLOAT => self.write_as::<FloatType>(&self.floats, to),
             Physical::DOUBLE => self.write_as::<DoubleType>(&self.doubles, to),
-            Physical::BYTE_ARRAY => self.write_as::<ByteArrayType>(&self.byte_arrays(), to),
+            Physical::BYTE_ARRAY => {
+                let values = self.byte_arrays();
+                self.write_as::<ByteArrayType>(&values, to)
+            }
             Physical::FIXED_LEN_BYTE_ARRAY => {
-                self.write_as::<FixedLenByteArrayType>(&self.byte_arrays(), to)
+                let values = self.byte_arrays();
+                self.write_as::<FixedLenByteArrayType>(&values, to)
             }
         }?;
         self.definitions.clear();

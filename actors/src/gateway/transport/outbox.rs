@@ -44,6 +44,8 @@ struct State {
     permit: Option<ConversionPermit>,
     /// The permit for the last large chunk, until the consumer takes it.
     granted: Option<ConversionPermit>,
+    /// See [`Converter::is_heavy`].
+    is_heavy: bool,
     last_progress: Instant,
 }
 
@@ -67,6 +69,7 @@ impl Outbox {
                 started: None,
                 permit: None,
                 granted: None,
+                is_heavy: false,
                 last_progress: Instant::now(),
             }),
             transport: AtomicWaker::new(),
@@ -118,7 +121,8 @@ impl Outbox {
             None => frames.pieces.pop_front().unwrap_or_default(),
             Some(_) if self.is_local => {
                 let requested = state.permit.take().filter(|it| !it.is_revoked());
-                let mut permit = requested.or_else(|| self.request_permit(frames.len()));
+                let mut permit =
+                    requested.or_else(|| self.request_permit(frames.len(), state.is_heavy));
                 if permit
                     .as_mut()
                     .is_some_and(|it| it.poll_unpin(cx).is_pending())
@@ -141,13 +145,19 @@ impl Outbox {
         })))
     }
 
-    fn request_permit(&self, bytes: usize) -> Option<ConversionPermit> {
+    fn request_permit(&self, bytes: usize, is_heavy: bool) -> Option<ConversionPermit> {
         let session = self.session.get()?;
         session.memory.conversions().permit(bytes, || {
             let SubscriptionId { stream, consumer } =
                 session.subscription.clone().unwrap_or_default();
-            Converter::named(format!("{stream}/{consumer}"))
+            let mut converter = Converter::named(format!("{stream}/{consumer}"));
+            converter.is_heavy = is_heavy;
+            converter
         })
+    }
+
+    pub(super) fn mark_heavy(&self) {
+        self.lock().is_heavy = true;
     }
 
     pub(super) fn take_permit(&self) -> Option<ConversionPermit> {

@@ -10,7 +10,11 @@ use pgcapture_engine::{
     dump::TableName,
 };
 
-use super::{Session, readers::grant_to_owner_sql, tables::has_table};
+use super::{
+    Session,
+    readers::{REPLICA_TABLES, grant_to_owner_sql},
+    tables::has_table,
+};
 use crate::postgres::{Connection, PgError};
 
 /// Selects the hooks that fire with `session_replication_role = replica`. For a trigger that a
@@ -146,16 +150,8 @@ impl Session {
     /// Lets the database's owner read the tables that exist now, including those of an earlier
     /// release. The hooks must be loaded.
     pub(crate) async fn grant_to_owner(&mut self) -> Result<(), PgError> {
-        let tables = [
-            "sources",
-            "copies",
-            "copied_pieces",
-            "conflicts",
-            "stale_tables",
-            "skips",
-            "hooks",
-        ];
-        self.run_own_ddl(vec![grant_to_owner_sql(&tables)]).await
+        self.run_own_ddl(vec![grant_to_owner_sql(REPLICA_TABLES)])
+            .await
     }
 
     /// Runs our own DDL without firing the source's event triggers.

@@ -1,5 +1,17 @@
 //! Lets the owner of a replica's database read our tables, because `pg_dump` locks and reads them like all others.
 
+/// The tables in the `pgcapture` schema that the initial copy, the applier and dumps use.
+pub(in crate::postgres) const REPLICA_TABLES: &[&str] = &[
+    "sources",
+    "copies",
+    "copied_pieces",
+    "conflicts",
+    "stale_tables",
+    "skips",
+    "hooks",
+    "source_catalog",
+];
+
 /// Returns a statement that grants the database's owner `SELECT` on these tables of the schema `pgcapture` and on their
 /// sequences, and `USAGE` on the schema. It skips missing tables, and runs no DDL if there is nothing to grant.
 pub(in crate::postgres) fn grant_to_owner_sql(tables: &[&str]) -> String {

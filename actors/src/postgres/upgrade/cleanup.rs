@@ -11,21 +11,12 @@ use tokio::time::{Instant, sleep};
 use super::database::Database;
 use crate::postgres::{
     PgError,
-    apply::position::{self, PositionError},
+    apply::{
+        position::{self, PositionError},
+        readers::REPLICA_TABLES,
+    },
     ddl::{self, DdlRecorder},
 };
-
-/// The tables in the `pgcapture` schema that the initial copy, the applier and dumps use.
-const REPLICA_TABLES: &[&str] = &[
-    "sources",
-    "copies",
-    "copied_pieces",
-    "conflicts",
-    "stale_tables",
-    "skips",
-    "hooks",
-    "source_catalog",
-];
 
 /// How long to wait for a stopped applier's session to end.
 const APPLIER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -308,6 +308,10 @@ impl Subscription for Session {
         frames.ok_or_else(ended)
     }
 
+    fn mark_heavy(&self) {
+        self.session.mark_heavy();
+    }
+
     fn take_permit(&mut self) -> Option<BoxFuture<'static, ()>> {
         Some(Box::pin(self.session.take_permit()?.hold()))
     }

@@ -282,13 +282,14 @@ pub(crate) fn lag_bytes(status: &AgentStatus) -> u64 {
     status.server_end_lsn.bytes_since(safe)
 }
 
-/// Age of the newest durable transaction while there is a lag; zero otherwise.
+/// How long ago the change log last had every committed change, at most; zero without a lag.
 pub(crate) fn lag(status: &AgentStatus) -> Duration {
-    if lag_bytes(status) == 0 || status.commit_time == PgTime(0) {
+    let complete_at = status.commit_time.max(status.freshness.complete_at);
+    if lag_bytes(status) == 0 || complete_at == PgTime(0) {
         return Duration::ZERO;
     }
     let age = clock::now()
         .unix_micros()
-        .saturating_sub(status.commit_time.unix_micros());
+        .saturating_sub(complete_at.unix_micros());
     Duration::from_micros(u64::try_from(age).unwrap_or(0))
 }
