@@ -25,9 +25,17 @@ mod schema;
 
 mod attempt;
 
+mod lock_watch;
+
 use std::time::Duration;
 
-use pgcapture_engine::backoff::Backoff;
+use pgcapture_engine::{
+    backoff::Backoff,
+    codes::{
+        apply::{BLOCKED, EVICTED},
+        source::CONNECTION_LOST,
+    },
+};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
@@ -71,7 +79,13 @@ impl Applier {
         let (status_tx, status) = watch::channel(ApplyStatus::default());
         let stop = CancellationToken::new();
         let name = options.id.clone();
-        let task = run(options, status_tx, stop.clone());
+        let stopped = stop.clone();
+        let task = async move {
+            tokio::select! {
+                ended = run(&options, &status_tx, stopped) => ended,
+                never = lock_watch::watch_locks(&options, &status_tx) => match never {},
+            }
+        };
         Self {
             status,
             stop,
@@ -109,8 +123,8 @@ const RECOPY_ATTEMPTS_MAX: u32 = 3;
 
 /// Retries attempts until the applier is stopped or must halt.
 async fn run(
-    options: ApplyOptions,
-    status: watch::Sender<ApplyStatus>,
+    options: &ApplyOptions,
+    status: &watch::Sender<ApplyStatus>,
     stop: CancellationToken,
 ) -> Result<(), ApplyError> {
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
@@ -118,7 +132,7 @@ async fn run(
     let mut rejection_count = 0;
     let id = options.id.as_str();
     loop {
-        let attempt = attempt::run(&options, &status, &mut backoff, &mut former);
+        let attempt = attempt::run(options, status, &mut backoff, &mut former);
         let ended = tokio::select! {
             () = stop.cancelled() => Ok(()),
             () = options.converter.evicted() => Err(ApplyError::Evicted),
@@ -143,7 +157,14 @@ async fn run(
         let halts =
             error.retry_policy() == RetryPolicy::Halt || rejection_count >= RECOPY_ATTEMPTS_MAX;
         status.send_modify(|status| {
-            status.diagnostic = Some(diagnostic);
+            // A blocked server reads nothing, which ends the connection when a large row is sent.
+            let is_blocked = status
+                .diagnostic
+                .as_ref()
+                .is_some_and(|it| it.code == BLOCKED.code);
+            if !(is_blocked && [EVICTED.code, CONNECTION_LOST.code].contains(&code)) {
+                status.diagnostic = Some(diagnostic);
+            }
             status.state = match halts {
                 true => ApplyState::Halted,
                 false => ApplyState::Retrying,

@@ -106,7 +106,9 @@ impl Lost {
 
     /// The slot was advanced past a transaction at which the server failed with `error`.
     pub(super) fn undecodable(error: &PgError) -> Self {
-        let detail = format!("one transaction was skipped because it cannot be decoded: {error}");
+        let detail = format!(
+            "the undelivered part of one transaction was skipped, because it cannot be decoded: {error}"
+        );
         Self::new(&codes::UNDECODABLE, "undecodable", detail)
     }
 

@@ -12,6 +12,9 @@
 //!
 //! A transaction that changes the schema ends the batch. That releases its locks immediately and
 //! makes new enum values usable.
+//!
+//! If capture stops inside a transaction, the batch is rolled back to release its locks. The earlier
+//! transactions are applied again, and the incomplete one waits until the change log has all of it.
 
 use std::{convert::Infallible, mem, time::Duration};
 
@@ -34,7 +37,7 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until},
 };
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::{
     ApplyError, ApplyOptions, ApplyState, ApplyStatus,
@@ -53,6 +56,8 @@ const BYTES_MAX: usize = 16 << 20;
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the replica is polled for tables that an operator has marked for recopying.
 const POLL_STALE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the applier holds locks while it waits for the rest of a transaction.
+const INCOMPLETE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The tolerance in microseconds for out-of-order commit times on one server, whose clock may be
 /// adjusted.
 const CLOCK_STEP_MAX: i64 = 60_000_000;
@@ -66,6 +71,7 @@ pub(super) async fn run(
 ) -> Result<Infallible, ApplyError> {
     let mut session = Session::open(&options.target, &options.id, *former).await?;
     *former = Some(session.backend_pid());
+    status.send_modify(|status| status.backend_pid = *former);
     session.has_owners = options.has_owners;
     let known = session.position(&options.id).await?;
     let is_new = known.is_none();
@@ -93,6 +99,7 @@ pub(super) async fn run(
         last_read: position.checkpoint,
         row_by_row_until: None,
         refill: None,
+        held_back: None,
         poll_stale_at: Instant::now() + POLL_STALE_INTERVAL,
     };
     life.prepare().await?;
@@ -137,6 +144,8 @@ struct Attempt<'a> {
     /// A snapshot from which stale tables are recopied, right before the first transaction at or
     /// after its position.
     refill: Option<(Lsn, Refill)>,
+    /// The commit LSN of a transaction that was rolled back because it stayed incomplete.
+    held_back: Option<Lsn>,
     poll_stale_at: Instant,
 }
 
@@ -181,9 +190,8 @@ impl Attempt<'_> {
 
     /// Reads and applies the change log from the stored position.
     async fn follow(&mut self, backoff: &mut Backoff) -> Result<Infallible, Abort> {
-        let start = Start::After(self.writer.position.checkpoint);
         let log = &self.writer.options.log;
-        let mut reader = log.open_reader(start).await?;
+        let mut reader = log.open_reader(self.start()).await?;
         loop {
             let batch = match reader.try_next().await? {
                 Some(batch) => batch,
@@ -205,6 +213,9 @@ impl Attempt<'_> {
                         self.writer.clear_diagnostic();
                     }
                     let Some(batch) = self.wait(&mut *reader).await? else {
+                        if self.hold_back_incomplete().await? {
+                            reader = log.open_reader(self.start()).await?;
+                        }
                         continue;
                     };
                     batch
@@ -216,8 +227,36 @@ impl Attempt<'_> {
         }
     }
 
+    const fn start(&self) -> Start {
+        Start::After(self.writer.position.checkpoint)
+    }
+
+    /// Rolls back if the change log ends inside the open transaction, and returns whether it has.
+    async fn hold_back_incomplete(&mut self) -> Result<bool, ApplyError> {
+        let options = self.writer.options;
+        let complete_before = options.log.tail().borrow().resume_lsn;
+        let Some(lsn) = self.open_transaction.filter(|lsn| *lsn >= complete_before) else {
+            return Ok(false);
+        };
+        info!(log = options.id, %lsn, "rolling back an incomplete transaction until capture continues");
+        self.roll_back().await?;
+        self.held_back = Some(lsn);
+        Ok(true)
+    }
+
+    /// Commits, and then waits until the change log has passed the transaction at `lsn`.
+    async fn wait_until_complete(&mut self, lsn: Lsn) -> Result<(), Abort> {
+        self.commit().await?;
+        let tail = self.writer.options.log.tail();
+        while tail.borrow().resume_lsn <= lsn {
+            sleep(FLUSH_POLL_INTERVAL).await;
+            self.writer.poll_durability().await?;
+        }
+        Ok(())
+    }
+
     /// Waits for the next batch while it monitors the replica's connection and flush position.
-    /// Returns `None` when it is time to poll for stale tables.
+    /// Returns `None` when it is time to poll for stale tables, or to give up an open transaction.
     async fn wait(&mut self, reader: &mut dyn LogReader) -> Result<Option<Batch>, Abort> {
         let polls = self.open_transaction.is_none() && self.writer.options.upstream.is_some();
         loop {
@@ -225,6 +264,7 @@ impl Attempt<'_> {
             tokio::select! {
                 batch = reader.next() => return Ok(Some(batch?)),
                 () = sleep_until(self.poll_stale_at), if polls => return Ok(None),
+                () = sleep(INCOMPLETE_TIMEOUT), if self.open_transaction.is_some() => return Ok(None),
                 Err(error) = self.writer.session.wait_closed() => return Err(error.into()),
                 () = sleep(FLUSH_POLL_INTERVAL), if probes => {}
             }
@@ -250,6 +290,9 @@ impl Attempt<'_> {
         }
         match entry.kind {
             EntryKind::Begin => {
+                if self.held_back.take_if(|lsn| *lsn == at.lsn).is_some() {
+                    Box::pin(self.wait_until_complete(at.lsn)).await?;
+                }
                 if self.open_transaction.replace(at.lsn).is_some() {
                     return Err(self.broken());
                 }

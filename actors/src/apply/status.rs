@@ -12,6 +12,8 @@ pub(super) const RECENT_CONFLICTS_MAX: usize = 16;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ApplyStatus {
     pub state: ApplyState,
+    /// The process ID of the latest session on the target.
+    pub backend_pid: Option<i32>,
     /// End of the last transaction applied to the target. `None` until it is known.
     pub applied: Option<Checkpoint>,
     /// The position that survives a crash of the target, so that earlier changes may be discarded

@@ -19,6 +19,7 @@ pub const ALL: &[&ErrorCode] = &[
     &RECOPY_REJECTED,
     &SUBSCRIPTION_RESERVED,
     &EVICTED,
+    &BLOCKED,
 ];
 
 pub const SECOND_APPLIER: ErrorCode = ErrorCode {
@@ -160,4 +161,12 @@ pub const EVICTED: ErrorCode = ErrorCode {
     text: "The replica's database took several seconds for a large row, while other replicas or sinks waited for \
            that memory. The uncommitted changes are applied again, with twice as much time. Nothing is lost.",
     next: "if it happens again, look for locks on the replica in `pg_stat_activity`, or raise `limits.memory`",
+};
+
+pub const BLOCKED: ErrorCode = ErrorCode {
+    code: "PGC-A17",
+    title: "a logical replica waits for a lock",
+    text: "Another session in the replica's database holds a lock that the next change needs. A long query can \
+           hold up replayed DDL in this way. The replica continues as soon as the lock is released.",
+    next: "find that process in `pg_stat_activity` on the replica, and end its transaction or wait for it",
 };

@@ -16,8 +16,9 @@ pub struct ResumeArgs {
     name: String,
     /// Accept the gap that halted the source and continue after it.
     ///
-    /// This recreates the slot. The lost changes are not recovered, and the gap is reported to
-    /// the consumers that set the option Gaps. The command lists the others. In a cluster, changes from before the gap that consumers have not yet read then
+    /// This recreates the slot if it is unusable. After PGC-S39, it skips the one transaction. The lost changes are not
+    /// recovered, and every logical replica of the source halts. The gap is reported to the consumers that set the option
+    /// Gaps. The command lists the others. In a cluster, changes from before the gap that consumers have not yet read then
     /// exist only on the source's node. If that node is lost, they are also reported as a gap.
     #[arg(long)]
     accept_gap: bool,

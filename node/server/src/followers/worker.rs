@@ -339,6 +339,8 @@ impl StatusTracker {
             state: match status.state {
                 ApplyState::Halted => FollowerState::Halted,
                 ApplyState::Applying if status.has_stale_tables => FollowerState::Copying,
+                // The diagnostic remains until the applier has made progress again.
+                ApplyState::Applying if status.diagnostic.is_some() => FollowerState::Retrying,
                 ApplyState::Applying | ApplyState::Stopped => FollowerState::Following,
                 ApplyState::Starting if status.diagnostic.is_none() => FollowerState::Unknown,
                 ApplyState::Starting | ApplyState::Retrying => FollowerState::Retrying,

@@ -343,6 +343,8 @@ impl Admin for AdminService {
             let source = sources.set_paused(&request.name, false).await?;
             if request.accept_gap {
                 sources.accept_gap(&request.name).await?;
+            } else {
+                sources.retry_decoding(&request.name);
             }
             Ok::<_, SourceError>(source)
         });

@@ -98,7 +98,7 @@ impl Sources {
             }
         }
         plan.check_tables(&coverage, found.as_ref(), user);
-        if is_other && before.owns_publication {
+        if is_other && before.owns_publication && !plan.has_errors() {
             let old = quote_ident(&before.publication);
             let text =
                 format!("publication {old} was created for this source and is no longer needed");

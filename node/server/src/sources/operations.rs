@@ -38,6 +38,18 @@ impl Sources {
         self.get(name)
     }
 
+    /// Makes a source that has halted at an undecodable transaction try it again.
+    pub fn retry_decoding(&self, name: &str) {
+        let is_undecodable = self.running.borrow().get(name).is_some_and(|running| {
+            let diagnostic = running.handle.status().borrow().diagnostic.clone();
+            diagnostic
+                .is_some_and(|it| it.code == pgcapture_engine::codes::source::UNDECODABLE.code)
+        });
+        if is_undecodable {
+            self.retry_now(name);
+        }
+    }
+
     /// Lets a source that halted at a gap continue after it, for this gap only. Returns once its
     /// agent is reading or reports another problem.
     ///

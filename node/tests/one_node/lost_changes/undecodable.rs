@@ -1,15 +1,17 @@
 //! A transaction that PostgreSQL cannot decode halts the source, and only that transaction is lost.
 
-use pgcapture_harness::{Harness, Result};
+use pgcapture_harness::{Harness, Result, Server, until};
+use serde_json::Value;
 
 use super::{ACCEPT, listed_gaps, next_gap};
 use crate::{T, support::setups::captured_with};
 
-/// Inserts rows `id`, `id + 1` and `id + 2` in separate transactions. The second cannot be decoded.
+/// Inserts rows `id`, `id + 1` and `id + 2` in separate transactions. The second cannot be decoded,
+/// except for its statements in `earlier`.
 ///
 /// It renames the table twice, and rolls the first attempt back. VACUUM lets the second `pg_class` row
 /// take the place of the first. Decoding then sees that row too early, beside its predecessor.
-async fn insert_around_undecodable(harness: &Harness, id: i64) -> Result<()> {
+async fn insert_around_undecodable(harness: &Harness, id: i64, earlier: &str) -> Result<()> {
     let (server, (lost, last)) = (&harness.server, (id + 1, id + 2));
     let vacuum = "VACUUM (INDEX_CLEANUP ON) pg_class";
     // ALTER TABLE makes decoding look the table up again for its next row.
@@ -22,7 +24,7 @@ async fn insert_around_undecodable(harness: &Harness, id: i64) -> Result<()> {
         .await?;
     server.sql(vacuum).await?;
     let rest = format!(
-        "COMMENT ON TABLE t IS '{id}'; INSERT INTO t VALUES ({lost}); ALTER TABLE t RENAME TO u; COMMIT"
+        "{earlier} COMMENT ON TABLE t IS '{id}'; INSERT INTO t VALUES ({lost}); ALTER TABLE t RENAME TO u; COMMIT"
     );
     session.sql(&rest).await?;
     session
@@ -47,13 +49,18 @@ async fn an_undecodable_transaction_is_skipped_alone_on_each_major() -> Result<(
         node.run(&format!("source set shop {options}\nsource pause shop"))
             .await?;
         node.until_state("shop", "paused").await?;
-        insert_around_undecodable(&harness, id).await?;
+        insert_around_undecodable(&harness, id, "").await?;
         node.run("source resume shop").await?;
         assert_eq!(consumer.take_until(id).await?, [id]);
         if !options.contains("continue") {
             node.until_state("shop", "halted").await?;
             let diagnostic = node.until_diagnostic("shop", "PGC-S39").await?;
             assert!(diagnostic.next.contains(ACCEPT), "{diagnostic:?}");
+            // A plain resume tries again, because the server may have been corrected.
+            let attempts = node.until_state("shop", "halted").await?.rebuild_count;
+            node.run("source resume shop").await?;
+            node.until_source("shop", "another attempt", |it| it.rebuild_count > attempts)
+                .await?;
             node.run(ACCEPT).await?;
         }
         let gap = next_gap(&mut consumer).await?;
@@ -63,4 +70,34 @@ async fn an_undecodable_transaction_is_skipped_alone_on_each_major() -> Result<(
     }
     assert_eq!(listed_gaps(&harness).await?.len(), 3);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_releases_the_locks_of_a_transaction_that_stays_incomplete() -> Result<()> {
+    let schema = format!("{T}; CREATE TABLE other (id bigint PRIMARY KEY)");
+    let (harness, copy) = tokio::try_join!(captured_with(&schema, "--ddl off"), Server::start())?;
+    let url = copy.url("postgres");
+    harness
+        .node
+        .run(&format!("replica add r --source shop --follow --url {url}"))
+        .await?;
+    insert_around_undecodable(&harness, 10, "INSERT INTO other VALUES (1);").await?;
+    harness.node.until_diagnostic("shop", "PGC-S39").await?;
+    until("the replica to roll back", async || {
+        let log = harness.node.log();
+        log.contains("rolling back an incomplete transaction")
+            .then_some(())
+            .ok_or(log)
+    })
+    .await?;
+    copy.until("SELECT id FROM t", "10").await?;
+    let count = "SET lock_timeout = '30s'; BEGIN; LOCK other; COMMIT; SELECT count(*) FROM other";
+    assert_eq!(copy.value(count).await?, "0");
+    harness.node.run(ACCEPT).await?;
+    let is_at_gap = |it: &Value| it["trouble"]["code"] == "PGC-A04";
+    harness
+        .node
+        .until("replica show r", is_at_gap)
+        .await
+        .map(drop)
 }

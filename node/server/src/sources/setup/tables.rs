@@ -137,7 +137,10 @@ impl SourcePlan {
             let (owner, role) = (quote_ident(owner), quote_ident(role));
             // pgcapture's own table belongs to a superuser, whose rights this role must not get.
             let next = match first.table.schema == "pgcapture" {
-                true => format!("run the printed SQL as {owner}"),
+                true => format!(
+                    "remove the source and add it again with the new publication; that prints the one \
+                     statement that {owner} must run"
+                ),
                 false => format!(
                     "GRANT {owner} TO {role}; as a superuser, or run the printed SQL as the owner, or leave \
                      the table(s) out with --exclude"

@@ -16,7 +16,9 @@ use crate::{
 
 #[tokio::test(flavor = "multi_thread")]
 async fn logical_replicas_take_turns_at_large_rows_while_most_are_locked() -> Result<()> {
-    let (replicas, (ids, row_bytes)) = (sized(3, 12), backlog());
+    // Beside a locked replica, the limit holds for rows of up to 1/16 of it.
+    let (replicas, row_bytes) = sized((3, 7_000_000), (12, 10_000_000));
+    let (ids, _) = backlog();
     let (harness, copies) = tokio::try_join!(captured_by(limited()), Server::start())?;
     let mut sessions = Vec::new();
     for name in (0..replicas).map(|number| format!("n{number}")) {
@@ -34,9 +36,8 @@ async fn logical_replicas_take_turns_at_large_rows_while_most_are_locked() -> Re
     }
     let node = &harness.node;
     run_each(node, locked.len(), "replica resume NAME").await?;
-    let is_evicted = |it: &Value| it["trouble"]["code"] == "PGC-A16";
-    let listed = |it: &Value| it.as_array().is_some_and(|all| all.iter().any(is_evicted));
-    node.until("replica ls", listed).await?;
+    let is_room_taken = "SELECT count(*) >= 2 FROM pg_locks WHERE NOT granted";
+    copies.until(is_room_taken, "t").await?;
     node.run(&format!("replica resume n{}", locked.len()))
         .await?;
     let (query, wanted) = (
@@ -51,6 +52,10 @@ async fn logical_replicas_take_turns_at_large_rows_while_most_are_locked() -> Re
         .await
     };
     until_complete(&free[0]).await?;
+    assert!(metric(node, "pgcapture_memory_evictions_total").await? > 0.0);
+    let is_blocked = |it: &Value| it["state"] == "retrying" && it["trouble"]["code"] == "PGC-A17";
+    let lists_lock = |it: &Value| it.as_array().is_some_and(|all| all.iter().any(is_blocked));
+    node.until("replica ls", lists_lock).await?;
     for session in locked {
         session.sql("COMMIT").await?;
     }
