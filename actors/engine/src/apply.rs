@@ -10,6 +10,7 @@
 //! - [`ddl`] decides which DDL to replay.
 //! - [`effects`] describes the effects of that DDL on the source.
 //! - [`fallback`] chooses what to try when replayed DDL fails.
+//! - [`renames`] remembers the renames that replayed DDL may need undone.
 //! - [`role_clause`] decides which routines may be defined with a `SET role` clause.
 //! - [`muting`] disables the triggers that must not fire.
 //! - [`conflict`] resolves changes that conflict with the replica.
@@ -40,6 +41,7 @@ pub mod owner_notices;
 
 pub mod fallback;
 
+pub mod renames;
 pub mod role_clause;
 
 pub mod muting;

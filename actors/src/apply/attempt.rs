@@ -376,6 +376,7 @@ impl Attempt<'_> {
     /// Records the end of a source transaction, and commits if the batch is complete.
     async fn end(&mut self, at: Checkpoint, commit_time: PgTime) -> Result<(), Abort> {
         self.schema.end(&mut self.writer, at).await?;
+        self.writer.renames.end_transaction(commit_time);
         if self.schema.has_changed_defaults {
             self.writer.defaults_changed_at = commit_time;
         }

@@ -10,11 +10,13 @@ use pgcapture_engine::{
         conflict::ConflictKind,
         ddl::{Context, with_login, without_data, without_owners},
         effects::{Effects, Object},
-        fallback::{Fallback, FallbackContext, is_transient},
+        fallback::{Fallback, FallbackContext, is_transient, is_undefined},
+        renames::Rename,
         role_clause::only_sets_role,
     },
     checkpoint::Checkpoint,
     dump::TableName,
+    lsn::PgTime,
 };
 use tracing::debug;
 
@@ -90,7 +92,62 @@ impl Writer<'_> {
         &mut self,
         statement: &Statement<'_>,
     ) -> Result<Vec<RowsWritten>, Abort> {
-        let Statement { at, tag, .. } = *statement;
+        let mut undone = Vec::new();
+        let rows = self.replay_with_fallbacks(statement, &mut undone).await?;
+        for Rename { sql, context, .. } in undone.iter().rev() {
+            if let Err(error) = self.rename(sql, context).await? {
+                let what = format!("repeating a concurrent rename: {}", redacted(&error));
+                self.handle_ddl_conflict(statement.at, ConflictKind::Ddl { what })
+                    .await?;
+            }
+        }
+        Ok(rows)
+    }
+
+    /// Undoes one more rename that may have committed after the statement ran, and adds it to
+    /// `undone`. Returns whether there was one.
+    async fn undo_rename(
+        &mut self,
+        statement: &Statement<'_>,
+        undone: &mut Vec<Rename>,
+    ) -> Result<bool, Abort> {
+        let began = statement.effects.and_then(|it| it.began).map(PgTime);
+        let next = began.and_then(|began| self.renames.committed_since(began).nth(undone.len()));
+        let Some(rename) = next.cloned() else {
+            return Ok(false);
+        };
+        // If this fails, the caller reports the statement's own error.
+        let is_undone = self
+            .rename(&rename.undo_sql, &rename.context)
+            .await?
+            .is_ok();
+        undone.extend(is_undone.then_some(rename));
+        Ok(is_undone)
+    }
+
+    async fn rename(
+        &mut self,
+        sql: &str,
+        context: &Context,
+    ) -> Result<Result<(), Box<ServerError>>, Abort> {
+        let attempt = Attempt {
+            sql: sql.to_owned(),
+            context: context.clone(),
+            ..Attempt::default()
+        };
+        let renamed = Box::pin(self.try_ddl(&attempt)).await?;
+        if renamed.is_ok() {
+            self.release_savepoint().await?;
+        }
+        Ok(renamed.map(drop))
+    }
+
+    /// Returns the first attempt at a statement, and the inputs for its fallbacks.
+    async fn prepare_attempt<'s>(
+        &mut self,
+        statement: &Statement<'s>,
+    ) -> Result<(Attempt, FallbackContext<'s>), Abort> {
+        let tag = statement.tag;
         let circumstances = FallbackContext {
             is_by_superuser: statement.effects.is_some_and(|it| it.superuser)
                 // Earlier releases do not record this flag. An extension script is not code of the
@@ -114,12 +171,25 @@ impl Writer<'_> {
                 .with_default_privileges(&attempt.sql, author, defaults)
                 .await?;
         }
+        Ok((attempt, circumstances))
+    }
+
+    async fn replay_with_fallbacks(
+        &mut self,
+        statement: &Statement<'_>,
+        undone: &mut Vec<Rename>,
+    ) -> Result<Vec<RowsWritten>, Abort> {
+        let Statement { at, tag, .. } = *statement;
+        let (mut attempt, circumstances) = self.prepare_attempt(statement).await?;
         let mut tried = Vec::new();
         let replayed = loop {
             let error = match self.try_ddl(&attempt).await? {
                 Ok(replayed) => break replayed,
                 Err(error) => error,
             };
+            if is_undefined(&error.sqlstate) && self.undo_rename(statement, undone).await? {
+                continue;
+            }
             let Some(fallback) = circumstances.fallback(&error.sqlstate, &tried) else {
                 let what = format!("{tag}: {}", redacted(&error));
                 self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
@@ -159,7 +229,8 @@ impl Writer<'_> {
             }
         };
         self.has_stale |= attempt.empties_stale;
-        self.check(statement, replayed).await
+        self.renames.record(at, &attempt.sql, &attempt.context);
+        self.check(statement, replayed, undone).await
     }
 
     /// Adds the partitions that may have caused `error` to the tables that `attempt` empties.
@@ -342,6 +413,7 @@ impl Writer<'_> {
         &mut self,
         statement: &Statement<'_>,
         replayed: ReplayEffects,
+        undone: &mut Vec<Rename>,
     ) -> Result<Vec<RowsWritten>, Abort> {
         let Statement { at, tag, .. } = *statement;
         let ReplayEffects { mut dropped, rows } = replayed;
@@ -363,8 +435,14 @@ impl Writer<'_> {
         let Some(effects) = statement.effects.filter(|it| it.has_facts()) else {
             return Ok(rows);
         };
-        let found = self.session.facts(&effects.objects).await?;
-        let differences = effects.compare(&found, self.options.is_full_copy());
+        let differences = loop {
+            let found = self.session.facts(&effects.objects).await?;
+            let differences = effects.compare(&found, self.options.is_full_copy());
+            // The facts also contain names.
+            if differences.missing.is_empty() || !self.undo_rename(statement, undone).await? {
+                break differences;
+            }
+        };
         for table in &differences.stale {
             self.mark_stale(table).await?;
         }

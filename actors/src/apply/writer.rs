@@ -12,6 +12,7 @@ use pgcapture_engine::{
         conflict::{Conflict, ConflictKind},
         owner_notices::OwnerNotices,
         planner::{AddOutcome, Planner},
+        renames::Renames,
     },
     checkpoint::Checkpoint,
     codes::source,
@@ -82,6 +83,7 @@ pub(super) struct Writer<'a> {
     pub(super) source_version: Option<u32>,
     /// Default privileges have not changed on the source after this commit time.
     pub(super) defaults_changed_at: PgTime,
+    pub(super) renames: Renames,
     /// Number of the first prepared statement that the session still holds.
     first_statement: u32,
     /// A committed checkpoint that the target may still lose in a crash, with the end of the
@@ -103,6 +105,7 @@ impl<'a> Writer<'a> {
             session,
             planner: Planner::default(),
             defaults_changed_at: position.commit_time,
+            renames: Renames::default(),
             position,
             is_row_by_row: false,
             is_open: false,
@@ -278,6 +281,7 @@ impl<'a> Writer<'a> {
         self.change_count = 0;
         self.has_transferred_ownership = false;
         self.memberships.clear();
+        self.renames.roll_back_to(self.position.checkpoint);
         self.session.roll_back().await?;
         self.session.load_hooks().await
     }

@@ -27,6 +27,8 @@ pub struct Effects {
     pub login: String,
     /// Whether the role that ran the statement was a superuser.
     pub superuser: bool,
+    /// Start time of the statement's transaction, in microseconds since 2000-01-01.
+    pub began: Option<i64>,
     /// The objects that the statement touched.
     pub objects: Vec<Object>,
     /// Statements to run afterwards, for example to replace `'now'` with the value that it had on

@@ -68,6 +68,12 @@ pub fn is_transient(sqlstate: &str) -> bool {
     TRANSIENT.iter().any(|it| sqlstate.starts_with(it))
 }
 
+/// Returns whether an error is about an object that does not exist.
+#[must_use]
+pub fn is_undefined(sqlstate: &str) -> bool {
+    UNDEFINED.contains(&sqlstate)
+}
+
 impl FallbackContext<'_> {
     /// Returns the next fallback to try after an error. `None` means that the statement is a
     /// conflict.
@@ -76,7 +82,7 @@ impl FallbackContext<'_> {
         let is_of_rows = self.can_copy && CAUSED_BY_ROWS.iter().any(|it| sqlstate.starts_with(it));
         let is_denied = sqlstate == INSUFFICIENT_PRIVILEGE;
         let is_denied_to_stand_in = is_denied && self.has_stand_in;
-        let lacks_object = is_denied || UNDEFINED.contains(&sqlstate);
+        let lacks_object = is_denied || is_undefined(sqlstate);
         let is_drop = self.names_drops && self.tag.starts_with("DROP ");
         let fallbacks = [
             (Fallback::EmptyStaleTables, is_of_rows),

@@ -125,13 +125,15 @@ BEGIN
     members := ARRAY(SELECT prrelid FROM pg_publication_rel WHERE prpubid = id);
     PERFORM pgcapture.check_files(members, has_replicas);
     PERFORM pgcapture.note_files(members);
-    FOR kept IN SELECT DISTINCT kind, relation::oid, c.oid IS NULL OR kind = 'file' AND NOT relispartition AS is_gone
+    FOR kept IN SELECT DISTINCT kind, relation::oid, c.oid IS NULL OR kind = 'file' AND NOT relispartition AS is_gone,
+            kind = 'file' AND value <> relfilenode::text AS has_new_file
         FROM pgcapture.ddl_state LEFT JOIN pg_class c ON c.oid = relation WHERE relation IS NOT NULL ORDER BY 2
     LOOP
         IF kept.is_gone THEN
             -- A partition may have been truncated before it was dropped or detached.
             INSERT INTO pgcapture.ddl_state (kind, value)
             SELECT 'truncated', extract(epoch FROM clock_timestamp()) WHERE kept.kind = 'file';
+            PERFORM pgcapture.report_stale(kept.relation, ''::text) WHERE kept.has_new_file AND has_replicas;
             PERFORM pgcapture.forget_table(kept.kind, kept.relation);
         ELSIF kept.kind = 'identity' THEN
             PERFORM pgcapture.keep_writable(kept.relation);

@@ -71,11 +71,39 @@ async fn a_truncated_partition_is_copied_again() -> Result<()> {
         "TRUNCATE t1, t3; ALTER TABLE t ADD CHECK (v < 9 OR v > 49999)",
         "INSERT INTO t VALUES (1, 50000)",
         "TRUNCATE t1; ALTER TABLE t ALTER v TYPE smallint",
+        "INSERT INTO t VALUES (1, 1)",
+        "TRUNCATE t1; ALTER TABLE t DETACH PARTITION t1",
     ] {
         source.sql(statements).await?;
         pair.until_applied().await?;
         pair.until_equal().await?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
+    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TYPE e0 AS ENUM ('a'); CREATE SCHEMA s; \
+         CREATE TABLE t (id int PRIMARY KEY, e e0); CREATE FUNCTION f(e0) RETURNS int RETURN 1";
+    let pair = Pair::of(schema, "").await?;
+    pair.follow("--whole-schema").await?;
+    let source = &pair.harness.server;
+    let slow = source.session("postgres").await?;
+    for (statement, renames) in [
+        ("ALTER TYPE e0 ADD VALUE 'b'", "ALTER TYPE e0 RENAME TO e1"),
+        // Only the fingerprint names the type.
+        ("CREATE TABLE u (LIKE t)", "ALTER TYPE e1 RENAME TO e2"),
+        (
+            "CREATE TABLE s.v (id int DEFAULT f('a'))",
+            "ALTER FUNCTION f(e2) RENAME TO g; ALTER TYPE e2 RENAME TO e3; ALTER SCHEMA s RENAME TO r",
+        ),
+    ] {
+        slow.sql(&format!("BEGIN; {statement}")).await?;
+        source.sql(renames).await?;
+        slow.sql("COMMIT").await?;
+    }
+    pair.until_applied().await?;
+    assert_eq!(pair.schema_differences().await?, [""; 0]);
     Ok(())
 }
 

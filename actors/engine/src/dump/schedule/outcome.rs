@@ -14,7 +14,7 @@ use crate::{
 
 /// Lost connections extend a range's back-off only this often, to 32 s. A sink disconnects after each
 /// failed write of a large row, and must not wait for minutes once its target is back.
-const DISCONNECT_PAUSES_MAX: u32 = 5;
+const PAUSES_MAX: u32 = 5;
 
 /// A table fails after this many read errors of one range. With back-off, that is about 15 minutes
 /// on a dump source that appears healthy.
@@ -159,8 +159,7 @@ impl Schedule {
             RangeFailure::Disconnected | RangeFailure::NodeLost(_) => {
                 tries.free_count += 1;
                 is_free = tries.free_count <= IMMEDIATE_RETRIES_MAX;
-                let may_grow = tries.pause_count < DISCONNECT_PAUSES_MAX;
-                tries.pause_count += u32::from(!is_free && may_grow);
+                tries.pause_count += u32::from(!is_free && tries.pause_count < PAUSES_MAX);
                 if matches!(cause, RangeFailure::NodeLost(_)) {
                     tries.avoid_node = Some(running.placement.node.clone());
                 }

@@ -76,10 +76,14 @@ fn disconnects_cause_backoff_only_when_repeated_on_the_same_range() {
     let failure = RangeFailure::Disconnected;
     let mut harness = Harness::new(&[1]);
     harness.create("a", cooling(1), 0);
-    let pauses: Vec<_> = (0..6)
+    let pauses: Vec<_> = (0..9)
         .map(|_| pause_after(&mut harness, &failure))
         .collect();
-    assert_eq!(pauses, [0, 0, 0, 3, 5, 9], "the cool-down is added");
+    assert_eq!(
+        pauses,
+        [0, 0, 0, 3, 5, 9, 17, 33, 33],
+        "the cool-down is added"
+    );
 }
 
 #[test]
