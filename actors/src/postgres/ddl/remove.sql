@@ -22,6 +22,7 @@ BEGIN
             'keep_unseen_writable', 'keep_writable', 'leaves', 'lock_for_removal', 'locked_publications',
             'main_publication', 'maintain', 'make_acceptable', 'makes_nothing', 'makes_temporary',
             'may_delete_membership', 'may_have_truncated', 'move_table', 'move_tables', 'next_statement',
+            'not_null_correction',
             'note_caller', 'note_files', 'only_casts', 'owns_object', 'plain_parts', 'publish_later',
             'publish_new_table', 'publish_table', 'record_ddl', 'recorded_count', 'remember_owners', 'report_failure',
             'report_made', 'report_stale', 'republish_table', 'resume_table', 'run_own', 'running_statement',

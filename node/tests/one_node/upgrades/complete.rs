@@ -109,6 +109,37 @@ async fn upgrade_options_migrate_a_complex_database_from_14_to_18_and_back() -> 
     Ok(())
 }
 
+/// A switchover fails if the two databases differ in a NOT NULL constraint.
+#[tokio::test(flavor = "multi_thread")]
+async fn drop_not_null_has_the_same_effect_on_children_in_14_and_18() -> Result<()> {
+    let (Some(old), Some(new)) = (
+        Server::setup().with_major(..=14)?,
+        Server::setup().with_major(18..)?,
+    ) else {
+        return Ok(());
+    };
+    let (harness, new) = servers(old, new).await?;
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, a int, b int); \
+                  CREATE TABLE child (a int NOT NULL, b int NOT NULL, PRIMARY KEY (id)) INHERITS (t)";
+    harness.captures(schema, "").await?;
+    harness.node.run("upgrade start shop --to $NEW").await?;
+    for (server, column, command) in [(&harness.server, "a", "cutover"), (&new, "b", "rollback")] {
+        server
+            .sql(&format!("ALTER TABLE t ALTER {column} DROP NOT NULL"))
+            .await?;
+        harness
+            .node
+            .run(&format!("upgrade {command} shop {LONG_DOWNTIME}"))
+            .await?;
+    }
+    let required = "SELECT string_agg(attname, ' ' ORDER BY attnum) FROM pg_attribute \
+                    WHERE attrelid = 'child'::regclass AND attnum > 0 AND attnotnull";
+    for server in [&harness.server, &new] {
+        assert_eq!(server.value(required).await?, "id b");
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_reports_schema_differences_up_to_the_fence() -> Result<()> {
     let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
