@@ -22,6 +22,14 @@ const ROLES: &str =
 /// The schema that every round starts with.
 const SCHEMA: &str = include_str!("schema.sql");
 
+/// Selects the statements that give the foreign keys of partitions their present names, parents first. `pg_dump` loses
+/// these names, and a detached partition shows them again.
+const KEY_NAMES: &str = "SELECT format('UPDATE pg_constraint c SET conname = %L FROM pg_constraint p \
+      WHERE p.oid = c.conparentid AND c.conrelid = %L::regclass AND p.conrelid = %L::regclass AND p.conname = %L', \
+      c.conname, c.conrelid::regclass, p.conrelid::regclass, p.conname) \
+     FROM pg_constraint c JOIN pg_constraint p ON p.oid = c.conparentid AND p.conrelid <> c.conrelid \
+     WHERE c.contype = 'f' ORDER BY (SELECT count(*) FROM pg_partition_ancestors(c.conrelid))";
+
 /// Initial delay before retrying a rejected switchover. A switchover is aborted if the node
 /// publishes a table concurrently.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -62,6 +70,20 @@ impl Major {
             format!("CREATE DATABASE {DATABASE}"),
         ] {
             tokio::try_join!(self.captured.sql(&sql), self.control.sql(&sql))?;
+        }
+        Ok(())
+    }
+
+    async fn copy_key_names(&self) -> Result<()> {
+        let statements = self
+            .captured
+            .session(DATABASE)
+            .await?
+            .sql(KEY_NAMES)
+            .await?;
+        let control = self.control.session(DATABASE).await?;
+        for statement in statements.into_iter().flatten().flatten() {
+            control.sql(&statement).await?;
         }
         Ok(())
     }
@@ -164,6 +186,7 @@ impl Deployment {
                 // only the newer version records.
                 let control = Dump::take(&self.new.control, &self.new.captured, DATABASE).await?;
                 control.restore(&self.new.control, DATABASE).await?;
+                self.new.copy_key_names().await?;
                 (self.captured, self.control) = self.new.connect().await?;
                 Ok(())
             }
