@@ -30,6 +30,12 @@ const KEY_NAMES: &str = "SELECT format('UPDATE pg_constraint c SET conname = %L 
      FROM pg_constraint c JOIN pg_constraint p ON p.oid = c.conparentid AND p.conrelid <> c.conrelid \
      WHERE c.contype = 'f' ORDER BY (SELECT count(*) FROM pg_partition_ancestors(c.conrelid))";
 
+/// Selects the statements that mark the keys of former partitions as inheritable, which `pg_dump` also loses. PostgreSQL
+/// cannot drop such a key once its table has a child.
+const INHERITABLE_KEYS: &str = "SELECT format('UPDATE pg_constraint SET connoinherit = false \
+      WHERE conrelid = %L::regclass AND conname = %L', conrelid::regclass, conname) \
+     FROM pg_constraint WHERE contype IN ('p', 'u', 'f') AND NOT connoinherit";
+
 /// Initial delay before retrying a rejected switchover. A switchover is aborted if the node
 /// publishes a table concurrently.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -74,16 +80,13 @@ impl Major {
         Ok(())
     }
 
-    async fn copy_key_names(&self) -> Result<()> {
-        let statements = self
-            .captured
-            .session(DATABASE)
-            .await?
-            .sql(KEY_NAMES)
-            .await?;
+    async fn copy_key_details(&self) -> Result<()> {
+        let captured = self.captured.session(DATABASE).await?;
         let control = self.control.session(DATABASE).await?;
-        for statement in statements.into_iter().flatten().flatten() {
-            control.sql(&statement).await?;
+        for query in [KEY_NAMES, INHERITABLE_KEYS] {
+            for statement in captured.sql(query).await?.into_iter().flatten().flatten() {
+                control.sql(&statement).await?;
+            }
         }
         Ok(())
     }
@@ -186,7 +189,7 @@ impl Deployment {
                 // only the newer version records.
                 let control = Dump::take(&self.new.control, &self.new.captured, DATABASE).await?;
                 control.restore(&self.new.control, DATABASE).await?;
-                self.new.copy_key_names().await?;
+                self.new.copy_key_details().await?;
                 (self.captured, self.control) = self.new.connect().await?;
                 Ok(())
             }
