@@ -162,9 +162,11 @@ impl Writer<'_> {
             self.transfer_ownership(statement.relations()).await?;
         }
         let mut attempt = first_attempt(statement, &circumstances);
-        let defaults = statement.effects.and_then(|it| it.defaults.as_ref());
-        let defaults = defaults
-            .filter(|it| it.began <= self.defaults_changed_at.0 && self.options.is_full_copy());
+        let overlaps_change = |began| began <= self.defaults_changed_at.0;
+        let effects = statement
+            .effects
+            .filter(|it| it.began.is_some_and(overlaps_change) && self.options.is_full_copy());
+        let defaults = effects.and_then(|it| it.defaults.as_ref());
         if let Some((defaults, author)) = defaults.zip(attempt.context.role.as_deref()) {
             attempt.sql = self
                 .session

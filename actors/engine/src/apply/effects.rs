@@ -56,8 +56,6 @@ pub struct Effects {
 /// The default privileges that a statement gave to new objects.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Defaults {
-    /// Start time of the statement's transaction, in microseconds since 2000-01-01.
-    pub began: i64,
     /// The rows returned by `defaults.sql`.
     pub privileges: serde_json::Value,
 }

@@ -72,14 +72,12 @@ WHEN OTHERS THEN
 END
 $function$;
 
--- Returns the default privileges that a role's new objects get, and when the transaction began in microseconds since 2000.
--- Another transaction may change them and commit first.
+-- Returns the default privileges that a role's new objects get. Another transaction may change them and commit first.
 CREATE OR REPLACE FUNCTION pgcapture.default_privileges(role_name text)
 RETURNS jsonb LANGUAGE plpgsql STABLE AS $function$
 BEGIN
     RETURN (WITH author (id) AS (SELECT oid FROM pg_roles WHERE rolname = role_name)
-        SELECT jsonb_build_object('privileges', coalesce(jsonb_agg(privilege), '[]'),
-            'began', (extract(epoch FROM transaction_timestamp() - '2000-01-01 UTC') * 1000000)::bigint)
+        SELECT jsonb_build_object('privileges', coalesce(jsonb_agg(privilege), '[]'))
         FROM (
 /* defaults.sql */
         ) privilege);
@@ -317,43 +315,6 @@ RETURNS oid LANGUAGE sql STABLE AS $function$
         current_setting('pgcapture.caller_schemas')::text[])
 $function$;
 
--- DETACH PARTITION … CONCURRENTLY turns the bounds into a check. Replicas detach in a transaction, which does not.
--- Returns the statement that adds the newest check of the partition where it is missing.
-CREATE OR REPLACE FUNCTION pgcapture.detach_correction(words text)
-RETURNS jsonb LANGUAGE sql STABLE SET DateStyle = 'ISO, MDY' AS $function$
-    SELECT jsonb_build_object('corrections', format('DO %L', format(
-        'BEGIN ALTER TABLE %s ADD CONSTRAINT %I %s; EXCEPTION WHEN duplicate_object THEN NULL; END',
-        conrelid::regclass, conname, pg_get_constraintdef(oid))))
-    FROM pg_constraint WHERE conrelid = pgcapture.detached_partition(words) AND contype = 'c'
-    ORDER BY oid DESC LIMIT 1
-$function$;
-
--- Before PostgreSQL 18, DROP NOT NULL also removes the children's own constraints, and from 18 on it does not. Returns the
--- statement that gives a replica of the other kind the source's result, parents first. NULL for a table without children.
-CREATE OR REPLACE FUNCTION pgcapture.not_null_correction()
-RETURNS text LANGUAGE plpgsql AS $function$
-DECLARE
-    is_18 constant boolean := current_setting('server_version_num')::int >= 180000;
-BEGIN
-    RETURN (
-        WITH RECURSIVE tree (root, relid, depth) AS (
-            SELECT objid, objid, 0 FROM pg_event_trigger_ddl_commands() WHERE classid = 'pg_class'::regclass
-            UNION SELECT root, inhrelid, depth + 1 FROM tree JOIN pg_inherits ON inhparent = relid)
-        SELECT format('DO %L', format(
-            'BEGIN IF (pg_catalog.current_setting(''server_version_num'')::int >= 180000) = %L THEN RETURN; END IF; ', is_18)
-            || string_agg(format(
-            'IF EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = pg_catalog.to_regclass(%L) AND attname = %L'
-                || ' AND attnotnull = %L) THEN ALTER TABLE %s ALTER %I %s NOT NULL; END IF; ',
-            relid::regclass, a.attname, NOT a.attnotnull, relid::regclass, a.attname,
-            CASE WHEN a.attnotnull THEN 'SET' ELSE 'DROP' END), '' ORDER BY depth) || 'END')
-        FROM tree JOIN pg_class c ON c.oid = relid JOIN pg_attribute a ON a.attrelid = relid
-        JOIN pg_attribute above ON above.attrelid = root AND above.attname = a.attname
-        WHERE depth > 0 AND relpersistence <> 't' AND a.attnum > 0 AND NOT a.attisdropped AND NOT above.attnotnull
-        AND CASE WHEN is_18 THEN a.attnotnull ELSE NOT a.attnotnull AND pgcapture.is_own_write(a.xmin) END
-        HAVING count(*) > 0);
-END
-$function$;
-
 -- Tells whether CREATE TABLE IF NOT EXISTS … AS will find its name taken. It then does nothing and needs no privilege.
 CREATE OR REPLACE FUNCTION pgcapture.makes_nothing(words text)
 RETURNS boolean LANGUAGE sql STABLE AS $function$
@@ -515,12 +476,9 @@ BEGIN
         IF TG_TAG IN ('CREATE TABLE', 'CREATE SCHEMA', 'ALTER TABLE', 'ALTER TYPE') THEN
             effects := effects || pgcapture.table_schemas();
         END IF;
-        IF TG_TAG = 'ALTER TABLE' AND found.words ~* '(concurrently|finalize)[[:space:]]*$' THEN
-            effects := effects || coalesce(pgcapture.detach_correction(found.words), '{}');
-        END IF;
-        IF TG_TAG = 'ALTER TABLE' AND found.words ~* '[[:<:]]drop[[:space:]]+not[[:space:]]+null[[:>:]]' THEN
+        IF TG_TAG IN ('CREATE TABLE', 'ALTER TABLE') THEN
             effects := effects || jsonb_build_object('corrections',
-                nullif(concat_ws('; ', effects ->> 'corrections', pgcapture.not_null_correction()), ''));
+                nullif(concat_ws('; ', effects ->> 'corrections', pgcapture.table_corrections(found.words)), ''));
         END IF;
         PERFORM pgcapture.remember_owners(false);
     ELSIF TG_TAG IN ('GRANT', 'REVOKE') THEN
