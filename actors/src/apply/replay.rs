@@ -480,7 +480,10 @@ fn first_attempt(statement: &Statement<'_>, circumstances: &FallbackContext<'_>)
     }
     let (mut sql, mut context) = (statement.sql.to_owned(), statement.context.clone());
     let exact = statement.effects.and_then(|it| it.exact.as_ref());
-    if let Some(exact) = exact.filter(|_| circumstances.has_owners && circumstances.can_copy) {
+    // An exact grant names objects that only a replica with the whole schema has.
+    let has_objects =
+        statement.tag == "ALTER TABLE" || circumstances.has_owners && circumstances.can_copy;
+    if let Some(exact) = exact.filter(|_| has_objects) {
         sql.clone_from(exact);
     }
     if !circumstances.has_owners {
@@ -490,6 +493,9 @@ fn first_attempt(statement: &Statement<'_>, circumstances: &FallbackContext<'_>)
     }
     if let Some(effects) = statement.effects {
         sql = with_login(&sql, &effects.login);
+        if let Some(preparations) = &effects.preparations {
+            sql = format!("{preparations};\n{sql}");
+        }
         sql.extend(effects.corrections.iter().map(|it| format!("\n; {it}")));
     }
     Attempt {

@@ -271,6 +271,6 @@ pub(super) fn redacted(error: &ServerError) -> String {
     };
     match is_safe {
         true => format!("{message} (SQLSTATE {sqlstate})"),
-        false => format!("rejected by the server (SQLSTATE {sqlstate})"),
+        false => format!("rejected by the server, whose log has the reason (SQLSTATE {sqlstate})"),
     }
 }

@@ -31,6 +31,9 @@ pub(super) const OWNED: &str = include_str!("ddl/owned.sql");
 /// The query for a role's default privileges, run on both the source and the replica.
 pub(super) const DEFAULTS: &str = include_str!("ddl/defaults.sql");
 
+/// The body of a `DO` block, run before replayed statements and at the end of the initial copy.
+pub(super) const NOT_NULL_NAMES: &str = include_str!("ddl/not_null_names.sql");
+
 /// The script that installs DDL capture, or upgrades an older version, in one transaction.
 pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
     let parts = [
@@ -49,6 +52,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
         .replace("/* facts.sql */", FACTS.trim_end())
         .replace("/* schemas.sql */", SCHEMAS.trim_end())
         .replace("/* defaults.sql */", DEFAULTS.trim_end())
+        .replace("/* not_null_names.sql */", NOT_NULL_NAMES.trim_end())
         .replace("/* owned.sql */", OWNED.trim_end())
 });
 

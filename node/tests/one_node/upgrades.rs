@@ -2,6 +2,7 @@
 //! interruption.
 
 mod complete;
+mod same_effect;
 
 use pgcapture_harness::{Harness, Load, Node, Outcome, PgBouncer, Result, Server, Session, Writer};
 use rustix::process::Signal;

@@ -31,11 +31,13 @@ pub struct Effects {
     pub began: Option<i64>,
     /// The objects that the statement touched.
     pub objects: Vec<Object>,
+    /// Statements to run first, for example to free a constraint name that only the replica uses.
+    pub preparations: Option<String>,
     /// Statements to run afterwards, for example to replace `'now'` with the value that it had on
     /// the source.
     pub corrections: Option<String>,
     /// For a `GRANT` or `REVOKE` on all objects in a schema: an equivalent statement that names
-    /// each object.
+    /// each object. For a concurrent detach: a statement that accepts a detached partition.
     pub exact: Option<String>,
     /// The default privileges of the role that ran the statement.
     pub defaults: Option<Defaults>,

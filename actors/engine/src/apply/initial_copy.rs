@@ -16,7 +16,10 @@ mod pieces;
 mod progress;
 
 pub use self::{
-    archive::{ObjectId, RequiredObjects, choose, choose_all, statements, without_tablespaces},
+    archive::{
+        ObjectId, RequiredObjects, choose, choose_all, not_null_lookalikes, statements,
+        without_tablespaces,
+    },
     column_order::{ColumnTemplate, ColumnTemplates, with_column_order},
     guarded::{EntryKey, GuardedEntries, GuardedEntry, Step, steps},
     pieces::{PIECE_BYTES, Piece, TableSize, cut},

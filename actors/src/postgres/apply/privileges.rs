@@ -18,6 +18,7 @@ const DIFFERENCES: &str = "SELECT CASE WHEN is_granted THEN grants ELSE revokes 
       CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END) grants, \
      format('%s REVOKE %s ON %s FROM %s', head, privilege_type, objects, grantee) revokes \
      WHERE (schema_name = '' OR schema_name IN (SELECT nspname FROM pg_namespace)) \
+     AND (privilege_type <> 'MAINTAIN' OR current_setting('server_version_num')::int >= 170000) \
      AND (grantee_name = '' OR grantee_name IN (SELECT rolname FROM pg_roles)) ORDER BY is_extra DESC";
 
 impl Session {

@@ -29,7 +29,7 @@ const GENERATED_CHECKED_SINCE: u32 = 180_000;
 
 /// Selects all tables except temporary and system tables. Keys are the unique indexes that
 /// PostgreSQL accepts as a replica identity: valid, not deferrable, not partial and without
-/// expressions.
+/// expressions. A partition whose concurrent detach has not finished has no parent, as for pgoutput.
 ///
 /// Details are fetched with a lateral lookup per table. When the catalog lacks statistics, as after
 /// many tables were created, plain joins scan the whole catalog for each table.
@@ -39,7 +39,8 @@ const TABLES: &str = "\
       CASE WHEN NOT pg_has_role(c.relowner, 'USAGE') THEN pg_get_userbyid(c.relowner) END AS foreign_owner \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     LEFT JOIN LATERAL (\
-      SELECT inhparent FROM pg_inherits WHERE inhrelid = c.oid AND c.relispartition LIMIT 1) h ON true \
+      SELECT inhparent FROM pg_inherits WHERE inhrelid = c.oid AND c.relispartition \
+      AND NOT inhdetachpending LIMIT 1) h ON true \
     CROSS JOIN LATERAL (\
       SELECT bool_or(NOT generated) FILTER (WHERE indisprimary) AS main, \
         bool_or(NOT generated) FILTER (WHERE indisreplident) AS chosen, \

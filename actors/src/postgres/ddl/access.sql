@@ -65,6 +65,30 @@ BEGIN
 END
 $function$;
 
+-- After a statement that can take a role's last privilege on a table: revokes our grants from such roles at once, because
+-- they would make DROP ROLE fail.
+CREATE OR REPLACE FUNCTION pgcapture.forget_former_readers()
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    granted record;
+BEGIN
+    FOR granted IN WITH former AS MATERIALIZED (
+            SELECT rolname FROM pg_roles r WHERE rolname <> 'pg_database_owner'
+            AND rolname IN (SELECT name FROM pgcapture.ddl_state WHERE kind = 'reader')
+            AND NOT EXISTS (SELECT FROM pg_shdepend JOIN pg_class c ON c.oid = objid
+                WHERE refclassid = 'pg_authid'::regclass AND refobjid = r.oid AND classid = 'pg_class'::regclass
+                AND dbid = (SELECT oid FROM pg_database WHERE datname = current_database())
+                AND relkind IN ('r', 'p') AND relnamespace <> 'pgcapture'::regnamespace OFFSET 0))
+        SELECT s.ctid, name, relation FROM former JOIN pgcapture.ddl_state s ON kind = 'reader' AND name = rolname
+        JOIN pg_class c ON c.oid = relation
+    LOOP
+        IF pgcapture.run_own(format('REVOKE SELECT ON %s FROM %I', granted.relation, granted.name), false) THEN
+            PERFORM pgcapture.forget_rows(ARRAY[granted.ctid]);
+        END IF;
+    END LOOP;
+END
+$function$;
+
 -- Returns a publication that sends our rows and that the caller owns; NULL for any other.
 CREATE OR REPLACE FUNCTION pgcapture.callers_publication(publication_name text)
 RETURNS oid LANGUAGE sql STABLE AS $function$
@@ -122,6 +146,8 @@ BEGIN
     PERFORM pgcapture.check_owners();
     PERFORM pgcapture.remember_owners(true);
     PERFORM pgcapture.update_readers();
+    -- A partition whose concurrent detach has not finished is no longer published with its parent.
+    PERFORM pgcapture.publish_table(inhrelid) FROM pg_inherits WHERE inhdetachpending;
     members := ARRAY(SELECT prrelid FROM pg_publication_rel WHERE prpubid = id);
     PERFORM pgcapture.check_files(members, has_replicas);
     PERFORM pgcapture.note_files(members);

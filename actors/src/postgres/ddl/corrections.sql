@@ -1,13 +1,30 @@
--- Corrections: statements that a replica runs after a replayed statement whose effect can differ from the source's.
+-- Statements that a replica runs around a replayed statement whose effect can differ from the source's: preparations
+-- before it, and corrections after it.
+
+-- Returns a DO statement that runs `body` with a safe search_path, and then restores the author's.
+CREATE OR REPLACE FUNCTION pgcapture.replica_block(body text)
+RETURNS text LANGUAGE sql STRICT AS $function$
+    SELECT format('DO %L', 'DECLARE authors_path text := pg_catalog.current_setting(''search_path''); BEGIN '
+        || 'PERFORM pg_catalog.set_config(''search_path'', ''pg_catalog, pg_temp'', true); '
+        || body || '; PERFORM set_config(''search_path'', authors_path, true); END')
+$function$;
+
+-- Returns the statement that detaches a partition on a replica, unless a preparation has detached it already.
+CREATE OR REPLACE FUNCTION pgcapture.detach_once(parent regclass, child regclass)
+RETURNS text LANGUAGE sql STRICT AS $function$
+    SELECT pgcapture.replica_block(format(
+        'IF EXISTS (SELECT FROM pg_inherits WHERE inhparent = %L::regclass AND inhrelid = to_regclass(%L)) '
+            || 'THEN ALTER TABLE %1$s DETACH PARTITION %2$s; END IF', parent, child))
+$function$;
 
 -- DETACH PARTITION … CONCURRENTLY turns the bounds into a check. Replicas detach in a transaction, which does not.
 -- Returns the statement that adds the newest check of the partition where it is missing.
-CREATE OR REPLACE FUNCTION pgcapture.detach_correction(words text)
+CREATE OR REPLACE FUNCTION pgcapture.detach_correction(child oid)
 RETURNS text LANGUAGE sql STABLE SET DateStyle = 'ISO, MDY' AS $function$
     SELECT format('DO %L', format(
         'BEGIN ALTER TABLE %s ADD CONSTRAINT %I %s; EXCEPTION WHEN duplicate_object THEN NULL; END',
         conrelid::regclass, conname, pg_get_constraintdef(oid)))
-    FROM pg_constraint WHERE conrelid = pgcapture.detached_partition(words) AND contype = 'c'
+    FROM pg_constraint WHERE conrelid = child AND contype = 'c'
     ORDER BY oid DESC LIMIT 1
 $function$;
 
@@ -67,11 +84,10 @@ BEGIN
         RETURN NULL;
     END IF;
     EXECUTE format('SELECT jsonb_agg(described) FROM (%s) described', format(describe, '$1')) INTO wanted USING indexes;
-    RETURN format('DO %L', format($block$
+    RETURN pgcapture.replica_block(format($block$
         DECLARE
             renames text;
         BEGIN
-            PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
             WITH wanted AS (
                 SELECT *, to_regclass(schema || '.' || quote_ident(name))::oid AS holder
                 FROM jsonb_to_recordset(%L) a (relation text, name text, origin text, rank int),
@@ -86,14 +102,135 @@ BEGIN
 END
 $function$;
 
--- In ddl_command_end of CREATE TABLE or ALTER TABLE: returns the corrections above that the statement needs.
-CREATE OR REPLACE FUNCTION pgcapture.table_corrections(words text)
+-- A foreign key to a partitioned table has a hidden constraint for each partition. Before 18 their names are numbered like
+-- generated ones (t_a_fkey1), so versions choose different names for the next key. Returns the statement that gives the
+-- statement's new keys the source's names.
+CREATE OR REPLACE FUNCTION pgcapture.key_names_correction()
+RETURNS text LANGUAGE plpgsql SET quote_all_identifiers = off AS $function$
+DECLARE
+    wanted constant jsonb := (
+        SELECT jsonb_agg(jsonb_build_object('relation', conrelid::regclass, 'name', conname,
+            'definition', pg_get_constraintdef(k.oid)) ORDER BY k.oid)
+        FROM pg_constraint k WHERE contype = 'f' AND conparentid = 0 AND conname ~ '_fkey[0-9]+$'
+        AND conrelid IN (SELECT objid FROM pg_event_trigger_ddl_commands() WHERE object_type = 'table')
+        AND pgcapture.is_own_write(k.xmin));
+BEGIN
+    IF wanted IS NULL THEN
+        RETURN NULL;
+    END IF;
+    RETURN pgcapture.replica_block(format($block$
+        DECLARE
+            names constant jsonb := %L;
+            wanted record;
+            actual name;
+            holder oid;
+        BEGIN
+            FOR wanted IN SELECT to_regclass(relation) AS relation, name, definition
+                FROM jsonb_to_recordset(names) a (relation text, name name, definition text)
+            LOOP
+                SELECT conname INTO actual FROM pg_constraint
+                WHERE conrelid = wanted.relation AND conparentid = 0 AND pg_get_constraintdef(oid) = wanted.definition
+                AND (conname = wanted.name
+                    OR NOT names @> jsonb_build_array(jsonb_build_object('name', conname, 'definition', wanted.definition)))
+                ORDER BY conname = wanted.name DESC, oid DESC LIMIT 1;
+                CONTINUE WHEN coalesce(actual = wanted.name, true);
+                SELECT oid INTO holder FROM pg_constraint WHERE conrelid = wanted.relation AND conname = wanted.name
+                AND (conparentid <> 0 OR names @> jsonb_build_array(jsonb_build_object('definition', pg_get_constraintdef(oid))));
+                IF FOUND THEN
+                    EXECUTE format('ALTER TABLE %%s RENAME CONSTRAINT %%I TO %%I',
+                        wanted.relation, wanted.name, left(wanted.name, 50) || '_' || holder);
+                END IF;
+                EXECUTE format('ALTER TABLE %%s RENAME CONSTRAINT %%I TO %%I', wanted.relation, actual, wanted.name);
+            END LOOP;
+        EXCEPTION WHEN duplicate_object THEN NULL;
+        END$block$, wanted));
+END
+$function$;
+
+-- LIKE … INCLUDING does not lock out CREATE INDEX, CREATE STATISTICS and COMMENT on the original table, which may commit
+-- first. Returns the statement that removes what only the replica has copied.
+CREATE OR REPLACE FUNCTION pgcapture.like_correction()
 RETURNS text LANGUAGE plpgsql AS $function$
 DECLARE
-    corrections text[];
+    made constant regclass := (SELECT objid FROM pg_event_trigger_ddl_commands()
+        WHERE command_tag = 'CREATE TABLE' AND object_type = 'table' LIMIT 1);
 BEGIN
-    IF words ~* '[[:<:]]detach[[:>:]].*(concurrently|finalize)[[:space:]]*$' THEN
-        corrections := corrections || pgcapture.detach_correction(words);
+    RETURN pgcapture.replica_block(format($block$
+        DECLARE
+            made constant regclass := %L;
+            statement text;
+        BEGIN
+            FOR statement IN SELECT format('DROP INDEX %%s', oid::regclass) FROM pg_class JOIN pg_index ON indexrelid = oid
+                WHERE indrelid = made AND relname <> ALL (%L::name[])
+                AND NOT EXISTS (SELECT FROM pg_constraint WHERE conindid = indexrelid)
+                UNION ALL SELECT format('DROP STATISTICS %%s.%%I', stxnamespace::regnamespace, stxname)
+                FROM pg_statistic_ext WHERE stxrelid = made AND stxname <> ALL (%L::name[])
+                UNION ALL SELECT format('COMMENT ON COLUMN %%s.%%I IS %%L', made, attname, comments ->> attname)
+                FROM pg_attribute, (SELECT %L::jsonb) a (comments) WHERE attrelid = made AND attnum > 0
+                AND col_description(made, attnum) IS DISTINCT FROM comments ->> attname
+            LOOP
+                EXECUTE statement;
+            END LOOP;
+        END$block$, made,
+        ARRAY(SELECT relname FROM pg_class JOIN pg_index ON indexrelid = oid WHERE indrelid = made),
+        ARRAY(SELECT stxname FROM pg_statistic_ext WHERE stxrelid = made),
+        (SELECT jsonb_strip_nulls(jsonb_object_agg(attname, col_description(made, attnum)))
+            FROM pg_attribute WHERE attrelid = made AND attnum > 0)));
+END
+$function$;
+
+-- Returns the statement that renames the NOT NULL constraints of a newer replica that have a name which `words` uses.
+CREATE OR REPLACE FUNCTION pgcapture.not_null_preparation(words text)
+RETURNS text LANGUAGE plpgsql AS $function$
+BEGIN
+    RETURN pgcapture.replica_block(replace($block$
+/* not_null_names.sql */
+        $block$, '/* names */', (
+        SELECT quote_literal(jsonb_agg(DISTINCT jsonb_build_array(objid::regclass, coalesce(name[1], lower(name[2])))))
+        FROM pg_event_trigger_ddl_commands(),
+            regexp_matches(words, '"([^"]*_not_null[0-9]*)"|([[:alnum:]_$]*_not_null[0-9]*)', 'gi') name
+        WHERE object_type IN ('table', 'table column'))));
+END
+$function$;
+
+-- A partition whose concurrent detach has not finished no longer follows its parent's DDL. Returns the statements that
+-- detach such partitions of the statement's tables on a replica.
+CREATE OR REPLACE FUNCTION pgcapture.detach_preparation()
+RETURNS text LANGUAGE plpgsql AS $function$
+BEGIN
+    RETURN (
+        SELECT string_agg(concat_ws('; ', pgcapture.detach_once(inhparent, inhrelid), pgcapture.detach_correction(inhrelid)), '; ')
+        FROM pg_inherits WHERE inhdetachpending AND pgcapture.with_ancestors(inhparent) && ARRAY(
+            SELECT coalesce((SELECT indrelid FROM pg_index WHERE indexrelid = objid), objid)
+            FROM pg_event_trigger_ddl_commands() WHERE classid = 'pg_class'::regclass));
+END
+$function$;
+
+-- In ddl_command_end of CREATE TABLE, ALTER TABLE or CREATE INDEX: returns the preparations and corrections that the
+-- statement needs. `earlier` is a correction that comes first.
+CREATE OR REPLACE FUNCTION pgcapture.replay_adjustments(tag text, words text, earlier text)
+RETURNS jsonb LANGUAGE plpgsql AS $function$
+DECLARE
+    target record;
+    detached oid;
+    preparations text[];
+    corrections text[] := ARRAY[earlier];
+    exact text;
+BEGIN
+    SELECT c.oid, relkind INTO target FROM pg_event_trigger_ddl_commands() JOIN pg_class c ON c.oid = objid
+    WHERE classid = 'pg_class'::regclass AND relkind IN ('r', 'p', 'I') AND relpersistence <> 't' LIMIT 1;
+    IF NOT FOUND THEN
+        RETURN '{}';
+    END IF;
+    IF tag = 'ALTER TABLE' AND words ~* '[[:<:]]detach[[:>:]].*(concurrently|finalize)[[:space:]]*$' THEN
+        detached := pgcapture.detached_partition(words);
+        exact := pgcapture.detach_once(target.oid, detached);
+        corrections := corrections || pgcapture.detach_correction(detached);
+    ELSIF tag <> 'CREATE TABLE' AND target.relkind <> 'r' THEN
+        preparations := preparations || pgcapture.detach_preparation();
+    END IF;
+    IF tag = 'ALTER TABLE' AND words ~* '_not_null' AND current_setting('server_version_num')::int < 180000 THEN
+        preparations := preparations || pgcapture.not_null_preparation(words);
     END IF;
     IF words ~* '[[:<:]]drop[[:space:]]+not[[:space:]]+null[[:>:]]' THEN
         corrections := corrections || pgcapture.not_null_correction();
@@ -101,6 +238,13 @@ BEGIN
     IF words ~* '[[:<:]](partition[[:space:]]+of|attach|including|type)[[:>:]]' THEN
         corrections := corrections || pgcapture.index_names_correction(words ~* '[[:<:]]type[[:>:]]');
     END IF;
-    RETURN nullif(array_to_string(corrections, '; '), '');
+    IF tag = 'CREATE TABLE' AND words ~* '[[:<:]]including[[:space:]]+(all|indexes|statistics|comments)[[:>:]]' THEN
+        corrections := corrections || pgcapture.like_correction();
+    END IF;
+    IF words ~* '[[:<:]]references[[:>:]]' THEN
+        corrections := corrections || pgcapture.key_names_correction();
+    END IF;
+    RETURN jsonb_build_object('exact', exact, 'preparations', nullif(array_to_string(preparations, '; '), ''),
+        'corrections', nullif(array_to_string(corrections, '; '), ''));
 END
 $function$;

@@ -1,5 +1,4 @@
 -- How the default privileges of a role differ from PostgreSQL's own. The caller defines `author (id)`.
--- MAINTAIN is left out, because it exists only from PostgreSQL 17 on.
 SELECT
     coalesce(n.nspname, '')::text AS schema_name,
     CASE d.defaclobjtype
@@ -26,4 +25,3 @@ CROSS JOIN LATERAL (
     SELECT *, true AS is_revoked FROM built_in
     WHERE (grantee, privilege_type) NOT IN (SELECT grantee, privilege_type FROM chosen)
 ) AS a
-WHERE a.privilege_type <> 'MAINTAIN'

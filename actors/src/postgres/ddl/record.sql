@@ -75,11 +75,18 @@ $function$;
 -- Returns the default privileges that a role's new objects get. Another transaction may change them and commit first.
 CREATE OR REPLACE FUNCTION pgcapture.default_privileges(role_name text)
 RETURNS jsonb LANGUAGE plpgsql STABLE AS $function$
+DECLARE
+    table_privileges constant int := 7;
 BEGIN
-    RETURN (WITH author (id) AS (SELECT oid FROM pg_roles WHERE rolname = role_name)
-        SELECT jsonb_build_object('privileges', coalesce(jsonb_agg(privilege), '[]'))
-        FROM (
+    RETURN (WITH author (id) AS (SELECT oid FROM pg_roles WHERE rolname = role_name), recorded AS (
 /* defaults.sql */
+        )
+        SELECT jsonb_build_object('privileges', coalesce(jsonb_agg(privilege), '[]')) FROM (
+            TABLE recorded
+            -- On a replica of version 17 or later, ALL includes MAINTAIN.
+            UNION ALL SELECT schema_name, objects, grantee_name, 'MAINTAIN', bool_and(is_grantable), is_revoked FROM recorded
+            WHERE objects = 'TABLES' AND current_setting('server_version_num')::int < 170000
+            GROUP BY schema_name, objects, grantee_name, is_revoked HAVING count(*) = table_privileges
         ) privilege);
 END
 $function$;
@@ -205,6 +212,9 @@ SET quote_all_identifiers = off AS $function$
 DECLARE
     may_add_column constant boolean := tag IN ('ALTER TABLE', 'ALTER TYPE')
         AND words ~* '[[:<:]]add[[:>:]](?![[:space:]]*(constraint|primary|unique|foreign|check|generated)[[:>:]])';
+    -- A newer replica may have a NOT NULL constraint of the name that the statement drops.
+    may_drop_not_null constant boolean := words ~* '[[:<:]]drop[[:space:]]+constraint[[:>:]].*_not_null'
+        AND current_setting('transaction_isolation') = 'read committed';
     reads_clock constant boolean := words ~* '[[:<:]](now|today|tomorrow|yesterday)[[:>:]](?![[:space:]]*[(])';
 BEGIN
     RETURN (
@@ -238,7 +248,7 @@ BEGIN
 /* facts.sql */
             ) found JOIN subject USING (n)
             -- An index and its constraint can be renamed without the table's lock, unless this transaction wrote them.
-            WHERE CASE WHEN NOT pgcapture.is_recent(written) THEN false
+            WHERE CASE WHEN NOT pgcapture.is_recent(written) THEN may_drop_not_null AND fact ~ '^column .* not null'
                 WHEN fact ~ '^(constraint|index|unique index) ' THEN pgcapture.is_own_write(written) ELSE true END
             AND CASE WHEN class <> 'value' THEN true WHEN may_add_column AND is_heap THEN pg_relation_size(id) > 0 END
             GROUP BY n
@@ -476,9 +486,8 @@ BEGIN
         IF TG_TAG IN ('CREATE TABLE', 'CREATE SCHEMA', 'ALTER TABLE', 'ALTER TYPE') THEN
             effects := effects || pgcapture.table_schemas();
         END IF;
-        IF TG_TAG IN ('CREATE TABLE', 'ALTER TABLE') THEN
-            effects := effects || jsonb_build_object('corrections',
-                nullif(concat_ws('; ', effects ->> 'corrections', pgcapture.table_corrections(found.words)), ''));
+        IF TG_TAG IN ('CREATE TABLE', 'ALTER TABLE', 'CREATE INDEX') THEN
+            effects := effects || pgcapture.replay_adjustments(TG_TAG, found.words, effects ->> 'corrections');
         END IF;
         PERFORM pgcapture.remember_owners(false);
     ELSIF TG_TAG IN ('GRANT', 'REVOKE') THEN

@@ -533,6 +533,9 @@ BEGIN
     THEN
         PERFORM pgcapture.publish_table(id);
     ELSIF detached IS NOT NULL THEN
+        -- If maintain() has published it, a TRUNCATE of the parent may have emptied it on replicas only.
+        PERFORM pgcapture.report_stale(detached, ''::text) WHERE words ~* '(concurrently|finalize)[[:space:]]*$'
+        AND EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = detached AND pgcapture.is_our_publication(prpubid));
         PERFORM pgcapture.publish_table(detached) FROM pg_class WHERE oid = detached AND pgcapture.is_recent(xmin);
     END IF;
     PERFORM pgcapture.republish_table(id);
@@ -591,6 +594,12 @@ BEGIN
         LOOP
             PERFORM pgcapture.keep_writable(id);
         END LOOP;
+    END IF;
+    -- Reading the state could make a serializable transaction fail.
+    IF (TG_TAG IN ('REVOKE', 'DROP TABLE', 'DROP SCHEMA') OR TG_TAG = 'ALTER TABLE' AND words ~* '[[:<:]]owner[[:>:]]')
+        AND TG_EVENT = 'ddl_command_end' AND current_setting('transaction_isolation') <> 'serializable'
+    THEN
+        PERFORM pgcapture.forget_former_readers();
     END IF;
 EXCEPTION WHEN OTHERS THEN
     PERFORM pgcapture.report_failure(TG_TAG, SQLERRM);

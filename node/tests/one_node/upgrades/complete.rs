@@ -17,7 +17,7 @@ const OURS: &str = "SELECT concat_ws(' ', (SELECT string_agg(nspname, ' ') FROM 
      (SELECT string_agg(pubname, ' ') FROM pg_publication), (SELECT string_agg(slot_name, ' ') FROM pg_replication_slots), \
      (SELECT string_agg(roname, ' ') FROM pg_replication_origin))";
 
-async fn servers(old: ServerSetup, new: ServerSetup) -> Result<(Harness, Server)> {
+pub(super) async fn servers(old: ServerSetup, new: ServerSetup) -> Result<(Harness, Server)> {
     let (old, new) = tokio::try_join!(old.start(), new.start())?;
     let node =
         Node::setup(PROGRAM).environment("PGCAPTURE_PG_BIN", &old.programs().to_string_lossy());
@@ -137,45 +137,6 @@ async fn drop_not_null_has_the_same_effect_on_children_in_14_and_18() -> Result<
     for server in [&harness.server, &new] {
         assert_eq!(server.value(required).await?, "id b");
     }
-    Ok(())
-}
-
-/// The initial copy creates indexes in the order of their names, which here is the reverse of the source's order.
-#[tokio::test(flavor = "multi_thread")]
-async fn generated_index_names_are_the_same_as_on_the_source() -> Result<()> {
-    let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
-    let schema = "CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY RANGE (id); \
-                  CREATE INDEX c ON t (id) WHERE id > 9; CREATE INDEX b ON t (id) WHERE id > 5; \
-                  CREATE UNIQUE INDEX a ON t (id); CREATE TABLE first PARTITION OF t FOR VALUES FROM (0) TO (10)";
-    harness.captures(schema, "").await?;
-    harness.node.run("upgrade start shop --to $NEW").await?;
-    let migration = "CREATE TABLE second PARTITION OF t FOR VALUES FROM (10) TO (20) PARTITION BY HASH (id); \
-         CREATE TABLE \"it's 100%\" PARTITION OF second FOR VALUES WITH (MODULUS 1, REMAINDER 0); \
-         CREATE TABLE copied (LIKE t INCLUDING ALL); \
-         CREATE TABLE third (LIKE t) PARTITION BY HASH (id); \
-         CREATE TABLE third_all PARTITION OF third FOR VALUES WITH (MODULUS 1, REMAINDER 0); \
-         ALTER TABLE t ATTACH PARTITION third FOR VALUES FROM (20) TO (30)";
-    harness.server.sql(migration).await?;
-    let indexes = "SELECT string_agg(indexdef, E'\\n' ORDER BY indexname) FROM pg_indexes WHERE schemaname = 'public'";
-    let cutover = format!("upgrade cutover shop {LONG_DOWNTIME}");
-    harness.node.run(&cutover).await?;
-    assert_eq!(
-        new.value(indexes).await?,
-        harness.server.value(indexes).await?
-    );
-
-    // A change of type recreates the indexes of partitions.
-    new.sql(
-        "CREATE INDEX z ON t (n) WHERE n > 1; \
-             CREATE INDEX y ON t (n) WHERE n > 2; ALTER TABLE t ALTER n TYPE bigint",
-    )
-    .await?;
-    let rollback = format!("upgrade rollback shop {LONG_DOWNTIME}");
-    harness.node.run(&rollback).await?;
-    assert_eq!(
-        harness.server.value(indexes).await?,
-        new.value(indexes).await?
-    );
     Ok(())
 }
 

@@ -110,9 +110,35 @@ pub fn without_tablespaces(script: &str, missing: &[String]) -> String {
     })
 }
 
+/// Returns the table and the name of each constraint that a script adds under a name that PostgreSQL 18
+/// may have generated for a `NOT NULL`. The table is as written in SQL.
+#[must_use]
+pub fn not_null_lookalikes(script: &str) -> Vec<(&str, &str)> {
+    let pairs = script.lines().zip(script.lines().skip(1));
+    let found = pairs.filter_map(|(first, second)| {
+        let table = first.strip_prefix("ALTER TABLE ")?;
+        let (name, _) = second
+            .strip_prefix("    ADD CONSTRAINT \"")?
+            .split_once("\" ")?;
+        let table = table.strip_prefix("ONLY ").unwrap_or(table);
+        name.contains("_not_null").then_some((table, name))
+    });
+    found.collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn constraints_named_like_a_not_null_are_found() {
+        let script = "ALTER TABLE ONLY \"s\".\"t\"\n    ADD CONSTRAINT \"t_pkey\" PRIMARY KEY (\"id\");\n\
+                      ALTER TABLE \"s\".\"t\"\n    ADD CONSTRAINT \"t_a_not_null\" CHECK (true) NOT VALID;\n";
+        assert_eq!(
+            not_null_lookalikes(script),
+            [("\"s\".\"t\"", "t_a_not_null")]
+        );
+    }
 
     const LIST: &str = "\
 ;

@@ -1,0 +1,139 @@
+//! Statements whose text has another effect on the new server, because of its version or of a concurrent transaction.
+//! A switchover fails if the two schemas differ.
+
+use pgcapture_harness::{Harness, Result, Server};
+
+use super::{LONG_DOWNTIME, complete::servers};
+
+/// Starts the upgrade of a database with `schema`.
+async fn upgrading(schema: &str) -> Result<(Harness, Server)> {
+    let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
+    harness.captures(schema, "").await?;
+    harness.node.run("upgrade start shop --to $NEW").await?;
+    Ok((harness, new))
+}
+
+/// Runs a cutover or a rollback, and compares the result of `query` on both servers.
+async fn assert_equal_after(
+    command: &str,
+    harness: &Harness,
+    new: &Server,
+    query: &str,
+) -> Result<()> {
+    harness
+        .node
+        .run(&format!("upgrade {command} shop {LONG_DOWNTIME}"))
+        .await?;
+    assert_eq!(new.value(query).await?, harness.server.value(query).await?);
+    Ok(())
+}
+
+const INDEXES: &str = "SELECT string_agg(indexdef, E'\\n' ORDER BY indexname) FROM pg_indexes WHERE schemaname = 'public'";
+
+const CONSTRAINTS: &str = "SELECT string_agg(conname || pg_get_constraintdef(oid), E'\\n' ORDER BY conname) \
+     FROM pg_constraint WHERE connamespace = 'public'::regnamespace AND contype <> 'n' AND conparentid = 0";
+
+/// The initial copy creates indexes in the order of their names, which here is the reverse of the source's order.
+#[tokio::test(flavor = "multi_thread")]
+async fn generated_index_names_are_the_same_as_on_the_source() -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY RANGE (id); \
+                  CREATE INDEX c ON t (id) WHERE id > 9; CREATE INDEX b ON t (id) WHERE id > 5; \
+                  CREATE UNIQUE INDEX a ON t (id); CREATE TABLE first PARTITION OF t FOR VALUES FROM (0) TO (10)";
+    let (harness, new) = upgrading(schema).await?;
+    let migration = "CREATE TABLE second PARTITION OF t FOR VALUES FROM (10) TO (20) PARTITION BY HASH (id); \
+         CREATE TABLE \"it's 100%\" PARTITION OF second FOR VALUES WITH (MODULUS 1, REMAINDER 0); \
+         CREATE TABLE copied (LIKE t INCLUDING ALL); \
+         CREATE TABLE third (LIKE t) PARTITION BY HASH (id); \
+         CREATE TABLE third_all PARTITION OF third FOR VALUES WITH (MODULUS 1, REMAINDER 0); \
+         ALTER TABLE t ATTACH PARTITION third FOR VALUES FROM (20) TO (30)";
+    harness.server.sql(migration).await?;
+    assert_equal_after("cutover", &harness, &new, INDEXES).await?;
+
+    // A change of type recreates the indexes of partitions.
+    let migration = "CREATE INDEX z ON t (n) WHERE n > 1; CREATE INDEX y ON t (n) WHERE n > 2; \
+                     ALTER TABLE t ALTER n TYPE bigint";
+    new.sql(migration).await?;
+    assert_equal_after("rollback", &harness, &new, INDEXES).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn generated_constraint_names_do_not_depend_on_the_version() -> Result<()> {
+    let schema = "CREATE TABLE p (id int PRIMARY KEY) PARTITION BY RANGE (id); CREATE TABLE p1 PARTITION OF p DEFAULT; \
+         CREATE TABLE t (id int PRIMARY KEY, a int NOT NULL REFERENCES p, b int NOT NULL, c int NOT NULL, d int); \
+         ALTER TABLE t ADD CONSTRAINT t_a_not_null CHECK (a IS NOT NULL) NOT VALID";
+    let Some(old) = Server::setup().with_major(..18)? else {
+        return Ok(());
+    };
+    let (harness, new) = servers(old, Server::setup().newer()).await?;
+    harness.captures(schema, "").await?;
+    harness.node.run("upgrade start shop --to $NEW").await?;
+    let migration = "ALTER TABLE t DROP CONSTRAINT IF EXISTS t_b_not_null; \
+         ALTER TABLE t ADD CONSTRAINT \"t_c_not_null\" CHECK (c IS NOT NULL) NOT VALID; \
+         ALTER TABLE t ADD FOREIGN KEY (a) REFERENCES p ON DELETE CASCADE, ADD FOREIGN KEY (a) REFERENCES p ON UPDATE CASCADE";
+    harness.server.sql(migration).await?;
+    assert_equal_after("cutover", &harness, &new, CONSTRAINTS).await?;
+    new.sql("ALTER TABLE t ADD FOREIGN KEY (d) REFERENCES p; ALTER TABLE t ADD FOREIGN KEY (d) REFERENCES p").await?;
+    assert_equal_after("rollback", &harness, &new, CONSTRAINTS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_table_gets_nothing_from_a_transaction_that_committed_first() -> Result<()> {
+    let (harness, new) =
+        upgrading("CREATE TABLE t (id int PRIMARY KEY, v int); CREATE INDEX ON t (v) WHERE v > 0")
+            .await?;
+    let session = harness.server.session("postgres").await?;
+    session
+        .sql("BEGIN; CREATE TABLE copied (LIKE t INCLUDING ALL)")
+        .await?;
+    let concurrent = "CREATE UNIQUE INDEX ON t (v); CREATE STATISTICS both_columns ON id, v FROM t; \
+         COMMENT ON COLUMN t.v IS 'later'; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO pg_monitor";
+    harness.server.sql(concurrent).await?;
+    session
+        .sql("INSERT INTO copied VALUES (1, 1), (2, 1); COMMIT")
+        .await?;
+    let query = "SELECT concat_ws(' ', has_table_privilege('pg_monitor', oid, 'SELECT'), col_description(oid, 2), \
+         (SELECT count(*) FROM pg_index WHERE indrelid = c.oid), (SELECT count(*) FROM pg_statistic_ext WHERE stxrelid = c.oid), \
+         relacl::text LIKE '%pg_monitor%' IS TRUE) FROM pg_class c WHERE relname = 'copied'";
+    assert_equal_after("cutover", &harness, &new, query).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_whose_detach_was_interrupted_is_still_replicated() -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, v int) PARTITION BY RANGE (id); \
+         CREATE TABLE first PARTITION OF t FOR VALUES FROM (0) TO (10); \
+         CREATE TABLE second PARTITION OF t FOR VALUES FROM (10) TO (20); INSERT INTO t VALUES (1, 1), (11, 1)";
+    let (harness, new) = upgrading(schema).await?;
+    let server = &harness.server;
+    let (reader, detacher) = (
+        server.session("postgres").await?,
+        server.session("postgres").await?,
+    );
+    reader.sql("BEGIN; SELECT FROM t").await?;
+    let cancel = async {
+        server
+            .until(
+                "SELECT count(*) FROM pg_inherits WHERE inhdetachpending",
+                "1",
+            )
+            .await?;
+        let cancel = "SELECT count(pg_cancel_backend(pid)) FROM pg_stat_activity WHERE query ~ '^ALTER TABLE t DETACH'";
+        server.value(cancel).await
+    };
+    let (detached, cancelled) = tokio::join!(
+        detacher.sql("ALTER TABLE t DETACH PARTITION first CONCURRENTLY"),
+        cancel
+    );
+    assert!(detached.is_err() && cancelled? == "1");
+    reader.sql("COMMIT").await?;
+
+    let rows = "SELECT string_agg(first::text, ' ' ORDER BY id) FROM first";
+    server
+        .sql("UPDATE first SET v = 2; INSERT INTO first VALUES (2, 2)")
+        .await?;
+    new.until(rows, "(1,2) (2,2)").await?;
+    server.sql("TRUNCATE t; INSERT INTO first VALUES (3, 3); ALTER TABLE t ADD w int; CREATE INDEX ON t (w)").await?;
+    server
+        .sql("ALTER TABLE t DETACH PARTITION first FINALIZE")
+        .await?;
+    assert_equal_after("cutover", &harness, &new, rows).await
+}
