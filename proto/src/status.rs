@@ -72,6 +72,7 @@ const TABLE: &[(&str, Code)] = &[
     ("PGC-N18", Code::Unavailable),
     // The console does not accept the request's host name, origin or transport.
     ("PGC-N21", Code::PermissionDenied),
+    ("PGC-N22", Code::FailedPrecondition),
     // Cluster errors: no quorum, size limit exceeded, name already taken, invalid change.
     ("PGC-R01", Code::Unavailable),
     ("PGC-R02", Code::ResourceExhausted),

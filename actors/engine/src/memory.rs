@@ -16,12 +16,43 @@ pub const STALL_MAX: Duration = Duration::from_secs(80);
 /// Shorter waits for memory are ordinary back-pressure, and cause no evictions.
 pub const WAIT_TOLERATED: Duration = Duration::from_secs(1);
 
+/// A node that is above its limit for this long reports a warning. Shorter times are bursts.
+pub const EXCESS_TOLERATED: Duration = Duration::from_secs(30);
+
+/// How long a source keeps its turn at capture while it is blocked. Memory is measured at least once in this time.
+const CAPTURE_TURN_MIN: Duration = Duration::from_millis(250);
+
+/// The default of `limits.max_row` if memory allows it, and the largest row that the WAL reader decodes.
+const ROW_BYTES_DEFAULT: usize = 64 << 20;
+
+/// Smaller buffers would save little memory, and cost many system calls.
+const CAPTURE_BUFFER_BYTES_MIN: usize = 256 << 10;
+
 /// Smaller batches would save little memory, and cost a request or a file each.
 const SINK_BATCH_BYTES_MIN: usize = 256 << 10;
 
 /// A node's memory limit in bytes, and the limits that derive from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryLimit(pub usize);
+
+/// The number of sources, sinks and logical replicas in a cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct JobCounts {
+    pub sources: usize,
+    pub sinks: usize,
+    pub replicas: usize,
+}
+
+impl JobCounts {
+    /// Returns the smallest limit under which a quorum of `nodes` can run these jobs when all are busy.
+    /// The sizes are those of the buffers that do not shrink with the limit.
+    #[must_use]
+    pub const fn limit_min(self, nodes: usize) -> MemoryLimit {
+        const NODE_BYTES: usize = 32 << 20;
+        let jobs = (self.sources + self.sinks) * (2 << 20) + self.replicas * (8 << 20);
+        MemoryLimit(NODE_BYTES + jobs.div_ceil(nodes / 2 + 1))
+    }
+}
 
 /// The reserved bytes of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,6 +73,48 @@ impl MemoryLimit {
     #[must_use]
     pub fn default_for(available: usize) -> Self {
         Self((available / 4 * 3).max(Self::MIN.0))
+    }
+
+    /// The default of `limits.max_row`. Capturing or converting a row takes about four copies of it.
+    #[must_use]
+    pub fn row_default(self) -> usize {
+        self.large_rows().min(ROW_BYTES_DEFAULT)
+    }
+
+    /// Bytes in the receive buffer of a source, if the node reads `sources` of them. A larger message
+    /// needs a turn.
+    #[must_use]
+    pub fn receive_buffer(self, sources: usize) -> usize {
+        (self.0 / 32 / sources.max(1)).max(CAPTURE_BUFFER_BYTES_MIN)
+    }
+
+    /// Bytes of open transactions that the WAL reader of a source keeps in memory, if the node reads
+    /// `sources` of them.
+    #[must_use]
+    pub fn reorder_buffer(self, sources: usize) -> usize {
+        (self.0 / 16 / sources.max(1)).max(CAPTURE_BUFFER_BYTES_MIN)
+    }
+
+    /// The part of [`Self::large_rows`] that a WAL reader takes while it decodes. It learns the size of
+    /// a row only by decompressing it.
+    #[must_use]
+    pub fn wal_turn(self) -> usize {
+        (self.large_rows() / 2).min(ROW_BYTES_DEFAULT)
+    }
+
+    /// Returns whether a source's turn passes to the next source although it has not ended. A source
+    /// whose database or change log is down would otherwise stop the others. Its memory has been
+    /// measured by then, so a large row keeps the turn only while memory is short.
+    #[must_use]
+    pub fn revokes_turn(self, resident: usize, held_for: Duration, has_large_row: bool) -> bool {
+        held_for >= CAPTURE_TURN_MIN && (!has_large_row || resident <= self.target())
+    }
+
+    /// Returns whether a row of `bytes` may be converted beside the row of a slow converter, although
+    /// the two exceed [`Self::large_rows`].
+    #[must_use]
+    pub const fn admits_extra_conversion(self, resident: usize, bytes: usize) -> bool {
+        resident.saturating_add(bytes.saturating_mul(3)) <= self.0
     }
 
     /// Total bytes that the change logs accept before they are durable.
@@ -75,8 +148,8 @@ impl MemoryLimit {
         (self.0 / 16 / sinks.max(2)).max(SINK_BATCH_BYTES_MIN)
     }
 
-    /// Total bytes of the large rows that sinks and logical replicas convert at once. Dump ranges
-    /// may read as much again. Both need several copies of each row.
+    /// Total bytes of the large rows that sinks and logical replicas convert at once. Sources and dump
+    /// ranges may each read as much again. All need several copies of each row.
     #[must_use]
     pub const fn large_rows(self) -> usize {
         self.0 / 8
@@ -237,6 +310,41 @@ mod tests {
         assert!(LIMIT.admits_dump_rows(0, 1_000 * MIB));
         assert!(LIMIT.admits_dump_rows(30 * MIB, 10 * MIB));
         assert!(!LIMIT.admits_dump_rows(30 * MIB, 11 * MIB));
+    }
+
+    #[test]
+    fn sources_divide_their_shares() {
+        let buffers = [0, 5, 1_000].map(|it| (LIMIT.receive_buffer(it), LIMIT.reorder_buffer(it)));
+        assert_eq!(
+            buffers,
+            [(10 * MIB, 20 * MIB), (2 * MIB, 4 * MIB), (MIB / 4, MIB / 4)]
+        );
+        assert_eq!(
+            [LIMIT, MemoryLimit::NONE].map(MemoryLimit::row_default),
+            [40 * MIB, 64 * MIB]
+        );
+    }
+
+    #[test]
+    fn a_quorum_must_have_room_for_all_jobs() {
+        let jobs = JobCounts {
+            sources: 40,
+            sinks: 8,
+            replicas: 12,
+        };
+        assert_eq!(
+            [1, 3, 5].map(|nodes| jobs.limit_min(nodes).0 / MIB),
+            [224, 128, 96]
+        );
+    }
+
+    #[test]
+    fn a_blocked_source_keeps_its_turn_only_for_a_large_row_while_memory_is_short() {
+        let long = Duration::from_secs(1);
+        assert!(!LIMIT.revokes_turn(0, Duration::from_millis(10), false));
+        assert!(LIMIT.revokes_turn(200 * MIB, long, true));
+        assert!(LIMIT.revokes_turn(300 * MIB, long, false));
+        assert!(!LIMIT.revokes_turn(300 * MIB, long, true));
     }
 
     #[test]

@@ -363,6 +363,7 @@ fn build_reader(
         translated: Translated::default(),
         must_copy_until: Lsn::ZERO,
         config: config.clone(),
+        memory: limits.memory.captures().share(),
     }
 }
 

@@ -11,6 +11,8 @@ use pgcapture_engine::{
 };
 use tokio::sync::watch;
 
+use crate::memory::MemoryBudget;
+
 /// The configuration of one source's agent.
 #[derive(Clone, Debug)]
 pub struct AgentSpec {
@@ -73,6 +75,8 @@ impl AgentSpec {
 pub struct AgentLimits {
     /// A row larger than this halts the source with a clear error.
     pub row_bytes_max: usize,
+    /// The node's memory, of which the source gets a share.
+    pub memory: MemoryBudget,
     /// Backlog in bytes of WAL above which the slot is read with COPY.
     pub catch_up_above: u64,
     /// Backlog below which streaming from the walsender resumes.
@@ -121,6 +125,7 @@ impl Default for AgentLimits {
     fn default() -> Self {
         Self {
             row_bytes_max: 64 << 20,
+            memory: MemoryBudget::default(),
             catch_up_above: 256 << 20,
             follow_below: 32 << 20,
             catch_up_chunk: 128 << 20,

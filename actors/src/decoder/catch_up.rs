@@ -125,6 +125,7 @@ impl SlotReader {
             plugin_options: self.plugin_options(),
             is_converted: self.form.is_converted,
             message_bytes_max: spec.limits.message_bytes_max(),
+            memory: Some(self.memory.clone()),
             ..SlotCopyOptions::new(spec.slot.as_str(), spec.publication.as_str())
         };
         let mut opened = SlotCopies::open(&self.config, options.clone()).await;

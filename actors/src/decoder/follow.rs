@@ -81,6 +81,9 @@ impl SlotReader {
         loop {
             stream.set_backlog(self.read_position().backlog)?;
             let is_fast = stream.is_fast();
+            if stream.is_waiting_for_memory() {
+                silence.record_message();
+            }
             // Only waiting may be cancelled, so publishing happens outside the `select!`. A batch
             // that was taken from the decoder and then dropped would be missing from the change
             // log.
@@ -188,6 +191,7 @@ impl SlotReader {
             binary: self.form.is_binary,
             plugin_options: self.plugin_options(),
             message_bytes_max: spec.limits.message_bytes_max(),
+            memory: Some(self.memory.clone()),
             ..ReplicationOptions::new(spec.slot.as_str(), spec.publication.as_str())
         };
         let mut attempts = 0;

@@ -49,6 +49,7 @@ use crate::{
         progress_requests::ProgressRequests,
     },
     log::Tail,
+    memory::CaptureShare,
     postgres::{Config, Connection, PgError, Replication, catalog, ddl::DdlRecorder},
     publisher::PublisherHandle,
     task_actor::TaskActor,
@@ -78,6 +79,7 @@ pub(crate) struct SlotReader {
     pub(crate) spec: Arc<AgentSpec>,
     pub(crate) host: Arc<dyn AgentHost>,
     pub(crate) config: Config,
+    pub(crate) memory: CaptureShare,
     /// The format in which values are requested from the server.
     pub(crate) form: RequestedFormat,
     /// Translates the messages of a `pglogical_output` slot.

@@ -39,6 +39,7 @@ use crate::{
         actor::NewStream,
         slot_reader::{ModeExit, SlotReader},
     },
+    memory::CaptureTurn,
     postgres::{
         Connection, PgError, Replication, SlotCopyError, catalog,
         wal::{HeldSlot, WalError, WalOptions, WalStream, identity},
@@ -236,7 +237,16 @@ impl SlotReader {
         reading: &mut WalSession,
         control: &mut Connection,
     ) -> Result<(), Stop> {
+        reading
+            .stream
+            .limit_memory(&self.memory, self.spec.limits.row_bytes_max);
+        let large_bytes = self.memory.receive_bytes();
+        let mut turn: Option<CaptureTurn> = None;
         loop {
+            if turn.is_none() && reading.stream.has_input() {
+                let granted = self.drain.run_until_cancelled(self.memory.wal_turn());
+                turn = Some(Box::pin(granted).await.ok_or(Stop::Drained)?);
+            }
             let next = reading.stream.next(control).await;
             let message = next.as_ref().ok().copied().flatten();
             if let Some(message) = message {
@@ -245,6 +255,10 @@ impl SlotReader {
                     continue;
                 }
             }
+            let is_large = message.is_some_and(|it| it.len() > large_bytes);
+            if let Some(turn) = turn.as_ref().filter(|_| is_large) {
+                turn.record_large_row();
+            }
             // Decode the messages that precede an error, too.
             self.decode(reading.buffer.messages().chain(message))
                 .await?;
@@ -252,6 +266,10 @@ impl SlotReader {
             if next?.is_none() {
                 return Ok(());
             }
+            if is_large {
+                reading.stream.reader.release_message();
+            }
+            turn.take_if(|turn| is_large || turn.is_revoked());
             // A spilled transaction needs no more WAL, and may take minutes.
             if reading.stream.reader.is_in_large_transaction() && self.drain.is_cancelled() {
                 return Err(Stop::Drained);

@@ -12,13 +12,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use pgcapture_engine::memory::{MemoryLimit, Usage, WAIT_TOLERATED};
+use pgcapture_engine::memory::{EXCESS_TOLERATED, MemoryLimit, Usage, WAIT_TOLERATED};
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
+    sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch},
     time::Instant,
 };
 
 use super::{
+    capture::Captures,
     conversions::Conversions,
     eviction::{Evictable, Evictor},
     large_rows::LargeRows,
@@ -42,6 +43,8 @@ struct Inner {
     reserved: AtomicUsize,
     admitted: AtomicUsize,
     is_full: AtomicBool,
+    /// Since when the resident size has been above the limit.
+    exceeded_since: watch::Sender<Option<Instant>>,
     waiters: Mutex<VecDeque<Waiter>>,
     has_waiters: AtomicBool,
     write_queues: Arc<Semaphore>,
@@ -50,6 +53,7 @@ struct Inner {
     streaming_readers: Arc<Semaphore>,
     searches: Semaphore,
     large_rows: Arc<LargeRows>,
+    captures: Arc<Captures>,
     conversions: Arc<Conversions>,
     evictor: Evictor,
 }
@@ -78,6 +82,7 @@ impl MemoryBudget {
             reserved: AtomicUsize::new(0),
             admitted: AtomicUsize::new(0),
             is_full: AtomicBool::new(false),
+            exceeded_since: watch::Sender::default(),
             waiters: Mutex::default(),
             has_waiters: AtomicBool::new(false),
             write_queues: Arc::new(Semaphore::new(write_units)),
@@ -86,6 +91,7 @@ impl MemoryBudget {
             streaming_readers: Arc::new(Semaphore::new(readers)),
             searches: Semaphore::new(readers.max(1)),
             large_rows: Arc::new(LargeRows::new(limit)),
+            captures: Arc::new(Captures::new(limit)),
             conversions: Arc::new(Conversions::new(limit)),
             evictor: Evictor::default(),
         }))
@@ -113,11 +119,25 @@ impl MemoryBudget {
         self.0.ceiling.store(ceiling, SeqCst);
         let is_full = limit.is_full(resident, reserved);
         self.0.is_full.store(is_full, SeqCst);
+        self.0.exceeded_since.send_modify(|since| {
+            *since = (resident > limit.0).then(|| since.unwrap_or_else(Instant::now));
+        });
+        self.0.captures.revoke_turns(resident);
+        self.0.conversions.record_resident(resident);
         self.admit_waiters();
         let oldest = self.waiters().front().map(|waiter| waiter.since);
         let is_starved = oldest.is_some_and(|since| since.elapsed() >= WAIT_TOLERATED);
         let is_short = is_starved || reserved > ceiling || resident > limit.0;
         self.0.evictor.check(is_short);
+    }
+
+    /// Returns whether the process has been above the limit for longer than a burst.
+    #[must_use]
+    pub fn is_exceeded(&self) -> bool {
+        self.0
+            .exceeded_since
+            .borrow()
+            .is_some_and(|since| since.elapsed() >= EXCESS_TOLERATED)
     }
 
     /// Counts `bytes` without waiting, until the result and all its slices are dropped.
@@ -198,6 +218,10 @@ impl MemoryBudget {
         // Its change log is unavailable, which must not hold up the searches of other ones.
         drop(permit);
         search.await
+    }
+
+    pub(crate) fn captures(&self) -> &Arc<Captures> {
+        &self.0.captures
     }
 
     pub(crate) fn conversions(&self) -> &Arc<Conversions> {
@@ -342,6 +366,18 @@ mod tests {
         assert_eq!(budget.reserved(), 100);
         drop(slice);
         assert_eq!(budget.reserved(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_lasting_excess_is_reported() {
+        let budget = MemoryBudget::new(MemoryLimit::MIN);
+        budget.enforce(MemoryLimit::MIN.0 + 1);
+        assert!(!budget.is_exceeded());
+        tokio::time::sleep(EXCESS_TOLERATED).await;
+        budget.enforce(MemoryLimit::MIN.0 + 1);
+        assert!(budget.is_exceeded());
+        budget.enforce(MemoryLimit::MIN.0);
+        assert!(!budget.is_exceeded());
     }
 
     #[tokio::test]

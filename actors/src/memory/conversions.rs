@@ -2,6 +2,7 @@
 //!
 //! A converter whose target is slow or locked is evicted when others wait, and starts again from its
 //! position. Converters that were evicted recently share half of the room, so they cannot stop the rest.
+//! A row that exceeds the other half waits for them only if the measured memory has no room for it.
 
 use std::{
     collections::BTreeMap,
@@ -17,10 +18,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
+use super::units::units_of;
 use crate::supervise::{Task, TaskKind, spawn};
-
-/// Bytes per permit of the semaphores.
-const UNIT_BYTES: usize = 1_024;
 
 /// How long an evicted converter has to drop its rows, before its room is reused regardless.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,6 +66,8 @@ pub(crate) struct Conversions {
     all: Room,
     /// Converters with recent evictions need room here too.
     slow: Room,
+    /// The measured resident size of the process.
+    resident: watch::Sender<usize>,
     /// The number of recent evictions of each converter, and the time of the last one.
     history: Mutex<BTreeMap<String, (u32, Instant)>>,
 }
@@ -89,7 +90,7 @@ impl Drop for Waiting<'_> {
 
 impl Room {
     fn new(bytes: usize) -> Self {
-        let units = units_of(bytes).clamp(1, 1 << 28);
+        let units = units_of(bytes);
         Self {
             units,
             semaphore: Semaphore::new(units as usize),
@@ -114,18 +115,19 @@ impl Room {
     }
 }
 
-fn units_of(bytes: usize) -> u32 {
-    u32::try_from(bytes / UNIT_BYTES).unwrap_or(u32::MAX)
-}
-
 impl Conversions {
     pub(super) fn new(limit: MemoryLimit) -> Self {
         Self {
             limit,
             all: Room::new(limit.large_rows()),
             slow: Room::new(limit.large_rows() / 2),
+            resident: watch::Sender::default(),
             history: Mutex::default(),
         }
+    }
+
+    pub(super) fn record_resident(&self, bytes: usize) {
+        self.resident.send_replace(bytes);
     }
 
     /// Queues for the conversion of a batch of `bytes`. Returns `None` for a batch that is not large.
@@ -140,8 +142,8 @@ impl Conversions {
         let (converter, (grant, granted)) = (converter(), oneshot::channel());
         let evictions = converter.evictions.subscribe();
         // A task holds the room, so that it is released even if the permit's owner is not polled.
-        let units = units_of(bytes << u8::from(converter.is_heavy));
-        let turn = Arc::clone(self).take_turn(units, converter, grant);
+        let bytes = bytes << u8::from(converter.is_heavy);
+        let turn = Arc::clone(self).take_turn(bytes, converter, grant);
         Some(ConversionPermit {
             granted,
             evictions,
@@ -151,36 +153,55 @@ impl Conversions {
 
     async fn take_turn(
         self: Arc<Self>,
-        units: u32,
+        bytes: usize,
         converter: Converter,
         grant: oneshot::Sender<()>,
     ) {
-        let (evictions, units) = {
+        let (evictions, has_slow) = {
             let history = self.recent_evictions();
             let evictions = history.get(&converter.name).map_or(0, |(count, _)| *count);
-            // Beside a slow converter, half of the room must be enough for a row of any size.
-            let units_max = if history.is_empty() {
-                u32::MAX
-            } else {
-                self.slow.units
-            };
-            (evictions, units.min(units_max))
+            (evictions, !history.is_empty())
         };
-        let (room, _slow) = match evictions {
-            0 => (&self.all, None),
-            _ => (&self.slow, self.slow.enter(units).await),
+        let units = units_of(bytes);
+        let _slow = match evictions {
+            0 => None,
+            _ => self.slow.enter(units).await,
         };
-        let _all = self.all.enter(units).await;
+        let _all = match has_slow && units > self.slow.units {
+            true => self.enter_beside_slow(bytes).await,
+            false => self.all.enter(units).await,
+        };
         if grant.send(()).is_err() {
             return;
         }
         sleep(conversion_allowed(evictions)).await;
-        room.until_wanted().await;
+        tokio::select! {
+            () = self.all.until_wanted() => {}
+            () = self.slow.until_wanted(), if evictions > 0 => {}
+        }
         let record = (evictions.saturating_add(1), Instant::now());
         self.recent_evictions().insert(converter.name, record);
         metrics::counter!("pgcapture_memory_evictions_total").increment(1);
         converter.evictions.send_replace(());
         sleep(RELEASE_TIMEOUT).await;
+    }
+
+    /// Enters with a row that exceeds half of the room, and takes only that half. Waits until the whole
+    /// row would fit, or until memory is plentiful.
+    async fn enter_beside_slow(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
+        // Only a later measurement includes the rows that were admitted just now.
+        let mut resident = self.resident.subscribe();
+        let is_plentiful = async {
+            while resident.changed().await.is_ok()
+                && !self
+                    .limit
+                    .admits_extra_conversion(*resident.borrow(), bytes)
+            {}
+        };
+        tokio::select! {
+            permit = self.all.enter(units_of(bytes)) => permit.and_then(|mut it| it.split(self.slow.units as usize)),
+            () = is_plentiful => self.all.enter(self.slow.units).await,
+        }
     }
 
     /// Ignores poisoning: no code that holds the lock can panic.
@@ -262,24 +283,45 @@ mod tests {
         assert!(is_granted(&mut second).await);
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn evicted_converters_get_more_time_and_leave_room_for_the_others() {
+    /// Returns conversions from which `a` and `b` have been evicted once.
+    async fn with_slow_converters() -> Arc<Conversions> {
         let conversions = conversions();
-        let mut permits = ["a", "b", "c"].map(|name| Some(permit(&conversions, 100, name)));
+        let mut permits = ["a", "b", "c"].map(|name| Some(permit(&conversions, 8, name)));
+        let _waiting = permit(&conversions, 16, "d");
         for first in &mut permits[..2] {
             let held = timeout(STALL_MIN + MOMENT, first.take().unwrap().hold());
             assert!(held.await.is_ok());
         }
-        drop(permits);
-        let (mut a, mut b) = (
-            permit(&conversions, 100, "a"),
-            permit(&conversions, 100, "b"),
-        );
+        conversions
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn evicted_converters_get_more_time_and_leave_room_for_the_others() {
+        let conversions = with_slow_converters().await;
+        let (mut a, mut b) = (permit(&conversions, 8, "a"), permit(&conversions, 8, "b"));
         assert!(is_granted(&mut a).await && !is_granted(&mut b).await);
-        assert!(is_granted(&mut permit(&conversions, 100, "c")).await);
+        assert!(is_granted(&mut permit(&conversions, 8, "c")).await);
         sleep(STALL_MIN).await;
         assert!(!a.is_revoked());
         assert!(timeout(STALL_MIN, a.hold()).await.is_ok());
         assert!(is_granted(&mut b).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_very_large_row_is_converted_beside_a_slow_one_only_if_memory_is_plentiful() {
+        let conversions = with_slow_converters().await;
+        let mut a = permit(&conversions, 16, "a");
+        assert!(is_granted(&mut a).await);
+        let mut c = permit(&conversions, 16, "c");
+        assert!(!is_granted(&mut c).await);
+        conversions.record_resident(100 * MIB);
+        assert!(!is_granted(&mut c).await);
+        conversions.record_resident(70 * MIB);
+        assert!(is_granted(&mut c).await && !a.is_revoked());
+        drop(c);
+
+        let mut c = permit(&conversions, 16, "c");
+        assert!(timeout(STALL_MIN * 2, a.hold()).await.is_ok());
+        assert!(is_granted(&mut c).await);
     }
 }

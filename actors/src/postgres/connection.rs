@@ -16,6 +16,7 @@ mod auth;
 pub(in crate::postgres) mod copy;
 mod endpoint;
 mod exclusive;
+mod frame_turn;
 pub(in crate::postgres) mod framing;
 mod passfile;
 mod read_delay;

@@ -37,7 +37,7 @@ use super::{
     quote_ident, quote_literal,
     row::only,
 };
-use crate::supervise::Task;
+use crate::{memory::CaptureShare, supervise::Task};
 
 /// How long the stream may receive nothing before the server is considered dead. A reply is
 /// requested every second. However, during a transaction whose tables are not published, the server
@@ -62,6 +62,8 @@ pub struct ReplicationOptions {
     pub plugin_options: Option<Vec<(&'static str, String)>>,
     /// A larger message is an error.
     pub message_bytes_max: usize,
+    /// Limits the receive buffer, and makes larger messages wait for a turn.
+    pub memory: Option<CaptureShare>,
     /// How long the stream may receive nothing before the server is considered dead.
     pub idle_timeout: Duration,
     /// Read pacing for TCP. Unix sockets have their own default.
@@ -83,6 +85,7 @@ impl ReplicationOptions {
             messages: true,
             plugin_options: None,
             message_bytes_max: FRAME_BYTES_MAX,
+            memory: None,
             idle_timeout: IDLE_TIMEOUT,
             pace: ReadPaceOptions::TCP,
             backlog: 0,
@@ -170,7 +173,8 @@ impl Connection {
         let stop = CancellationToken::new();
         let status = StatusHandle::new(options.start);
         let status_task = status::spawn(&options.slot, status.clone(), &wire, stop.clone());
-        let mut reader = Reader::new(wire, options.pace, options.idle_timeout);
+        let mut reader = Reader::new(wire, options.pace, options.idle_timeout)
+            .with_share(options.memory.clone());
         if let Some(bytes) = narrowed {
             reader.pace.narrowed(bytes);
         }
@@ -210,6 +214,16 @@ impl ReplicationStream {
     #[must_use]
     pub const fn is_fast(&self) -> bool {
         self.reader.pace.is_fast()
+    }
+
+    /// Returns whether the stream is not read because a large message waits for its turn.
+    #[must_use]
+    pub fn is_waiting_for_memory(&self) -> bool {
+        self.reader.is_waiting_for_memory()
+    }
+
+    pub(super) fn limit_buffer(&mut self, bytes_max: usize) {
+        self.reader.wire.inbound.limit_buffer(bytes_max);
     }
 
     /// Informs the read pacing of how much WAL remains to be sent.

@@ -36,6 +36,7 @@ use super::{
     quote_literal,
     row::{FromField, Row, at_most_one},
 };
+use crate::memory::CaptureShare;
 
 /// First half of the advisory lock key: "pgcp". The second half is a hash of the slot's name.
 const LOCK_CLASS: i32 = 0x7067_6370;
@@ -89,6 +90,8 @@ pub struct SlotCopyOptions {
     pub plugin_options: Option<Vec<(&'static str, String)>>,
     /// A larger message is an error.
     pub message_bytes_max: usize,
+    /// Limits the receive buffer, and makes larger messages wait for a turn.
+    pub memory: Option<CaptureShare>,
     /// Read pacing for TCP.
     pub pace: ReadPaceOptions,
 }
@@ -105,6 +108,7 @@ impl SlotCopyOptions {
             messages: true,
             plugin_options: None,
             message_bytes_max: FRAME_BYTES_MAX,
+            memory: None,
             pace: ReadPaceOptions::TCP,
         }
     }
@@ -144,7 +148,8 @@ impl SlotCopy {
         let backend_pid = connection.backend_pid();
         let (wire, _session) = connection.into_parts();
         Self {
-            reader: Reader::new(wire, options.pace, IDLE_TIMEOUT),
+            reader: Reader::new(wire, options.pace, IDLE_TIMEOUT)
+                .with_share(options.memory.clone()),
             backend_pid,
             // A temporary slot's name only needs to be unique on this server while the slot exists.
             name: copy_name(&options.slot, backend_pid),

@@ -28,6 +28,7 @@ pub use self::{
 };
 use self::{prober::Prober, server::WalServer, spill_file::SpillFile};
 use super::{Config, Connection, PgError, ReplicationEvent, ReplicationStream};
+use crate::memory::CaptureShare;
 
 /// How long to wait for a commit to become visible. A commit is in the WAL before other sessions
 /// see it, for microseconds or until a synchronous standby has it.
@@ -143,6 +144,19 @@ impl WalStream {
     /// Switches the stream to the primary. Can also be called after a standby has failed.
     pub async fn read_from_primary(&mut self) -> Result<(), WalError> {
         self.reconnect(None).await
+    }
+
+    /// Fits the buffers to a source's current share of the memory. A row above `row_bytes_max` is left to the slot.
+    pub(crate) fn limit_memory(&mut self, share: &CaptureShare, row_bytes_max: usize) {
+        self.stream.limit_buffer(share.receive_bytes());
+        let buffer_bytes_max = self.options.buffer_bytes_max.min(share.reorder_bytes());
+        self.reader.set_limits(buffer_bytes_max, row_bytes_max);
+    }
+
+    /// Returns whether [`Self::next`] has WAL to decode.
+    #[must_use]
+    pub fn has_input(&self) -> bool {
+        !self.pieces.is_empty()
     }
 
     /// Waits for more WAL or a keepalive. Call this when [`Self::next`] returns `None`.

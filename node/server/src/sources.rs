@@ -6,6 +6,7 @@
 //! status and reachability.
 
 mod adding;
+mod admission;
 mod allowlist;
 mod capture;
 mod change;
@@ -141,7 +142,7 @@ impl Sources {
     ) -> Self {
         let agent = &config.agent;
         let used = consensus.state().borrow().epochs.clone();
-        let readers = RemoteReaders::default();
+        let (readers, memory) = (RemoteReaders::default(), logs.memory().clone());
         logs.follow_protocol(consensus.state());
         logs.set_consumers(Arc::new(ConsumerProgress {
             consensus: Arc::clone(&consensus),
@@ -165,6 +166,7 @@ impl Sources {
             node: config.node.name.clone(),
             limits: AgentLimits {
                 row_bytes_max: config.limits.max_row.as_len(),
+                memory,
                 catch_up_above: agent.catch_up_above.0,
                 follow_below: agent.follow_below.0,
                 catch_up_chunk: agent.catch_up_chunk.0,

@@ -185,6 +185,15 @@ pub const CONSOLE_REJECTED: ErrorCode = ErrorCode {
     next: "open the console at the node's own address, or add the name to [console] hosts",
 };
 
+pub const MEMORY_TOO_SMALL: ErrorCode = ErrorCode {
+    code: "PGC-N22",
+    title: "limits.memory is too small for the node's work",
+    text: "Each source, sink and logical replica needs some memory that back-pressure cannot reduce. A request that \
+           adds one is rejected if a quorum of nodes with this limit could not run them all. A node that stays above \
+           its limit for 30 seconds reports this code as a warning of its sources.",
+    next: "raise limits.memory and the container's limit, add nodes, or remove sources, sinks or logical replicas",
+};
+
 pub const ALL: &[&ErrorCode] = &[
     &DATA_DIR_IN_USE,
     &NEWER_STORE,
@@ -207,4 +216,5 @@ pub const ALL: &[&ErrorCode] = &[
     &OWNER_UNREACHABLE,
     &NOT_HEALTHY,
     &CONSOLE_REJECTED,
+    &MEMORY_TOO_SMALL,
 ];

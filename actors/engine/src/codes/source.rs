@@ -330,7 +330,8 @@ pub const MESSAGE_TOO_LARGE: ErrorCode = ErrorCode {
     title: "a change is larger than the limit",
     text: "A row in the stream is larger than the configured limit. Skipping it would leave a gap, so the \
            source stops.",
-    next: "Raise limits.max_row in the node's configuration and restart the node.",
+    next: "Raise limits.max_row in the node's configuration, with limits.memory at least eight times as \
+           large, and restart the node.",
 };
 
 pub const PROTOCOL_BROKEN: ErrorCode = ErrorCode {
@@ -528,8 +529,8 @@ pub const ROW_TOO_LARGE: ErrorCode = ErrorCode {
     title: "a row is larger than the limit",
     text: "A row (or logical message) exceeds the source's size limit. The source stops before that row: no \
            change is skipped, and PostgreSQL retains the WAL.",
-    next: "Raise limits.max_row in the node's configuration above the size in the message and \
-           restart the node: nothing is lost.",
+    next: "Raise limits.max_row in the node's configuration above the size in the message, with \
+           limits.memory at least eight times as large, and restart the node: nothing is lost.",
 };
 
 pub const TEXT_NOT_UTF8: ErrorCode = ErrorCode {

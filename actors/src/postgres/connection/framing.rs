@@ -41,6 +41,7 @@ pub(in crate::postgres) struct Inbound {
     frame_bytes_max: usize,
     /// The target buffer size, based on recent reads.
     target_bytes: usize,
+    target_bytes_max: usize,
     small_reads: u32,
 }
 
@@ -52,12 +53,39 @@ impl Inbound {
             end: 0,
             frame_bytes_max: FRAME_BYTES_MAX,
             target_bytes: BUFFER_BYTES_INITIAL,
+            target_bytes_max: BUFFER_BYTES_MAX,
             small_reads: 0,
         }
     }
 
     pub(in crate::postgres) fn limit_frames(&mut self, bytes_max: usize) {
         self.frame_bytes_max = bytes_max.min(FRAME_BYTES_MAX);
+    }
+
+    /// Lowers the size that the buffer grows to for anything but a single larger frame.
+    pub(in crate::postgres) fn limit_buffer(&mut self, bytes_max: usize) {
+        self.target_bytes_max = bytes_max.min(BUFFER_BYTES_MAX);
+        self.target_bytes = self.target_bytes.min(self.target_bytes_max);
+    }
+
+    /// Returns the size of the first unread frame, or zero if its header is incomplete.
+    pub(in crate::postgres) fn first_frame_bytes(&self) -> Result<usize, PgError> {
+        Ok(frame_bytes(self.unread(), self.frame_bytes_max)?.unwrap_or(0))
+    }
+
+    /// Returns whether the first unread frame exceeds the buffer.
+    pub(in crate::postgres) fn must_grow(&self) -> Result<bool, PgError> {
+        Ok(self.first_frame_bytes()? > self.buffer.len())
+    }
+
+    /// Releases the memory after one huge row or a drained backlog.
+    pub(in crate::postgres) fn shrink(&mut self) {
+        if self.start == self.end {
+            (self.start, self.end) = (0, 0);
+            if self.buffer.len() > self.target_bytes {
+                self.buffer = Vec::new();
+            }
+        }
     }
 
     /// Returns the bytes that were received and not consumed.
@@ -88,13 +116,7 @@ impl Inbound {
     /// frame.
     pub(in crate::postgres) fn spare_capacity(&mut self) -> Result<&mut [u8], PgError> {
         let needed = frame_bytes(self.unread(), self.frame_bytes_max)?.unwrap_or(HEADER_BYTES);
-        if self.start == self.end {
-            (self.start, self.end) = (0, 0);
-            if self.buffer.len() > self.target_bytes {
-                // Release the memory after one huge row or a drained backlog.
-                self.buffer = Vec::new();
-            }
-        }
+        self.shrink();
         let tail_is_short = self.buffer.len() - self.end < self.buffer.len() / 4;
         if self.start > 0 && (tail_is_short || self.start + needed > self.buffer.len()) {
             self.buffer.copy_within(self.start..self.end, 0);
@@ -128,7 +150,7 @@ impl Inbound {
     fn adjust_target_size(&mut self) {
         let size = self.buffer.len();
         if size - self.end < size / 4 {
-            self.target_bytes = (self.target_bytes * 2).min(BUFFER_BYTES_MAX);
+            self.target_bytes = (self.target_bytes * 2).min(self.target_bytes_max);
             self.small_reads = 0;
         } else if self.end > size / 8 {
             self.small_reads = 0;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use pgcapture_engine::slot::read_pace::{Pace, ReadPace, ReadPaceOptions};
 use tokio::time::Instant;
 
-use super::{read_delay::ReadDelay, wire::Wire};
-use crate::postgres::error::PgError;
+use super::{frame_turn::FrameTurn, read_delay::ReadDelay, wire::Wire};
+use crate::{memory::CaptureShare, postgres::error::PgError};
 
 /// If the buffer has less free space than this, return the buffered data before reading more.
 const SPARE_BYTES_MIN: usize = 64 * 1024;
@@ -20,6 +20,7 @@ pub(in crate::postgres) struct Reader {
     pub(in crate::postgres) wire: Wire,
     pub(in crate::postgres) pace: ReadPace,
     delay: ReadDelay,
+    turn: Option<FrameTurn>,
     started: Instant,
     last_arrival: Instant,
     idle_timeout: Duration,
@@ -41,10 +42,21 @@ impl Reader {
             wire,
             pace: ReadPace::new(pace),
             delay: ReadDelay::default(),
+            turn: None,
             started: Instant::now(),
             last_arrival: Instant::now(),
             idle_timeout,
         }
+    }
+
+    /// Keeps the receive buffer within a source's share of the memory.
+    pub(in crate::postgres) fn with_share(mut self, share: Option<CaptureShare>) -> Self {
+        self.turn = share.map(FrameTurn::new);
+        self
+    }
+
+    pub(in crate::postgres) fn is_waiting_for_memory(&self) -> bool {
+        self.turn.as_ref().is_some_and(FrameTurn::is_waiting)
     }
 
     /// Restarts the inactivity timeout, for a caller that begins to wait for a response.
@@ -54,6 +66,11 @@ impl Reader {
 
     /// Performs one paced read, which may find no data after a read delay. Cancellation-safe.
     pub(in crate::postgres) async fn fill(&mut self) -> Result<(), PgError> {
+        if let Some(turn) = &mut self.turn
+            && turn.admit(&mut self.wire.inbound).await?
+        {
+            self.reset_idle_timeout();
+        }
         if self.delay.is_started() {
             self.delay.wait().await.map_err(PgError::Io)?;
             let (count, was_filled) = self.drain(0)?;
@@ -85,6 +102,10 @@ impl Reader {
     /// The loop is needed because TLS returns one record per read.
     fn drain(&mut self, mut total: usize) -> Result<(usize, bool), PgError> {
         loop {
+            // The next call waits for a turn before the buffer grows for a large frame.
+            if total > 0 && self.wire.inbound.must_grow()? {
+                return Ok((total, true));
+            }
             let room = self.wire.inbound.spare_capacity()?;
             let room_bytes = room.len();
             if total > 0 && room_bytes < SPARE_BYTES_MIN {

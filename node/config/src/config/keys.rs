@@ -186,7 +186,8 @@ pub struct Limits {
     /// How long a new session waits for an unavailable change log, for example during a failover.
     /// The consumer then gets an error and reconnects. From `1s` to `10m`.
     pub open_timeout: Span,
-    /// Maximum row size. A larger row halts its source with an error.
+    /// Maximum row size. A larger row halts its source with an error. The default is an eighth of
+    /// `limits.memory` if that is less. With a higher value, a large row can exceed the memory limit.
     pub max_row: Size,
 }
 
@@ -194,10 +195,14 @@ impl Limits {
     /// Returns `limits.memory`, or its default for this process. Without `/proc` there is no default.
     #[must_use]
     pub fn memory_limit(&self) -> MemoryLimit {
-        let configured = self.memory.map(|size| MemoryLimit(size.as_len()));
-        let default = || Some(MemoryLimit::default_for(Size(available_memory()?).as_len()));
-        configured.or_else(default).unwrap_or(MemoryLimit::NONE)
+        memory_limit(self.memory)
     }
+}
+
+fn memory_limit(configured: Option<Size>) -> MemoryLimit {
+    let configured = configured.map(|size| MemoryLimit(size.as_len()));
+    let default = || Some(MemoryLimit::default_for(Size(available_memory()?).as_len()));
+    configured.or_else(default).unwrap_or(MemoryLimit::NONE)
 }
 
 /// The embedded change log.
@@ -354,15 +359,17 @@ impl Config {
             key: reader.find("tls.key"),
             client_ca: reader.find("tls.client_ca"),
         };
+        let memory = reader.find("limits.memory");
+        let row_default = Size(memory_limit(memory).row_default() as u64);
         let limits = Limits {
-            memory: reader.find("limits.memory"),
+            memory,
             sessions: reader.get("limits.sessions", 20_000),
             subscriptions: reader.get("limits.subscriptions", 20_000),
             in_flight: reader.get("limits.in_flight", Size(256 << 20)),
             max_unacked: reader.get("limits.max_unacked", 5_000),
             ack_timeout: reader.find("limits.ack_timeout"),
             open_timeout: reader.get("limits.open_timeout", Span::from_secs(10)),
-            max_row: reader.get("limits.max_row", Size(64 << 20)),
+            max_row: reader.get("limits.max_row", row_default),
         };
         let log = Log {
             segment: reader.get("log.segment", Size(64 << 20)),

@@ -80,6 +80,7 @@ impl Followers {
             let checks = plan.checks;
             return Ok(AddedFollower { checks, follower });
         }
+        self.sources.check_memory(|jobs| jobs.replicas += 1)?;
         let password = spec.follower.password.as_ref();
         self.sources
             .check_credentials(&spec.follower.url, password)

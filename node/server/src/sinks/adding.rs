@@ -56,6 +56,7 @@ impl Sinks {
         }
         if existing.is_none() {
             check_room(&state, &new, cursor.is_some())?;
+            services.sources.check_memory(|jobs| jobs.sinks += 1)?;
         }
         let mut checked = Box::pin(checks::check(services, &new, &options)).await;
         if request.dump

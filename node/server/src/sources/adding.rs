@@ -105,6 +105,7 @@ impl Sources {
             self.reject_inline_password()?;
         }
         self.check_log(&definition)?;
+        self.check_memory(|jobs| jobs.sources += 1)?;
         let options = self.plan_new_options(&definition).await?;
         if !definition.has_database() {
             let source = self.follow(definition).await?;

@@ -80,6 +80,12 @@ impl Sources {
                 .warnings
                 .push(diagnostic(short, short.title.to_owned()));
         }
+        if agent.is_some() && self.logs.memory().is_exceeded() {
+            let text = format!("node {} stays above limits.memory", self.node);
+            status
+                .warnings
+                .push(diagnostic(&codes::node::MEMORY_TOO_SMALL, text));
+        }
         status.warnings.extend(self.topic_warnings(&source.name));
         let word = match agent {
             _ if source.paused => PAUSED,

@@ -6,6 +6,7 @@
 
 mod large_rows;
 mod sinks;
+mod sources;
 
 use std::{
     cell::Cell,

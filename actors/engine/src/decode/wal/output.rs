@@ -17,7 +17,7 @@ use super::{
     past::Past,
     reorder::Changes,
     send::Column,
-    toast::{Toast, VALUE_BYTES_MAX},
+    toast::{Toast, plain_bytes},
     tuple::{Datum, Tuple},
     validity::TransactionEnds,
 };
@@ -61,7 +61,7 @@ pub(super) struct Output {
     pub(super) partition_default_count: u64,
     /// The pending Begin, which is written before the first change that produces a message.
     begin: Option<Begin>,
-    toast: Toast,
+    pub(super) toast: Toast,
     /// The speculative insert that awaits confirmation.
     speculative: Changes,
     /// The end of the last row that the transaction has sent.
@@ -345,8 +345,10 @@ fn put_value<'t, 'v>(
         out.push(b'u');
     } else {
         out.push(b'b');
-        let put = column.put(datum, out);
-        put.filter(|()| out.len() <= VALUE_BYTES_MAX)
+        // Check first, because decompressing allocates the whole value.
+        let fits = out.len() + plain_bytes(datum) <= toast.bytes_max();
+        let put = fits.then(|| column.put(datum, out)).flatten();
+        put.filter(|()| out.len() <= toast.bytes_max())
             .ok_or(Some(column.name.as_str()))?;
     }
     Ok(())

@@ -196,6 +196,17 @@ impl WalReader {
         &self.decoding.output.message
     }
 
+    /// Frees the memory of the last message.
+    pub fn release_message(&mut self) {
+        self.decoding.output.message = Vec::new();
+    }
+
+    /// Changes the limit for the changes of open transactions, and falls back at rows above `row_bytes_max`.
+    pub fn set_limits(&mut self, buffer_bytes_max: usize, row_bytes_max: usize) {
+        self.decoding.open.set_limit(buffer_bytes_max);
+        self.decoding.output.toast.set_limit(row_bytes_max);
+    }
+
     /// Replaces the catalog with a newer one.
     pub fn load_catalog(&mut self, facts: &CatalogRows) {
         let decoding = &mut self.decoding;

@@ -157,6 +157,13 @@ impl ReorderBuffer {
         }
     }
 
+    pub(super) fn set_limit(&mut self, bytes_max: usize) {
+        if bytes_max < self.bytes_max {
+            self.spare.clear();
+        }
+        self.bytes_max = bytes_max;
+    }
+
     /// Returns the transaction that has a record at `at`, creating its entry if needed.
     #[inline]
     fn open(&mut self, xid: u32, at: Lsn) -> Result<&mut Transaction, FallbackReason> {
@@ -322,7 +329,8 @@ impl ReorderBuffer {
     /// Keeps a buffer for reuse by a later transaction.
     pub(super) fn recycle(&mut self, changes: &mut Changes) {
         let kept: usize = self.spare.iter().map(|it| it.bytes.capacity()).sum();
-        if self.spare.len() < SPARE_MAX && kept + changes.bytes.capacity() <= SPARE_BYTES_MAX {
+        let kept_max = SPARE_BYTES_MAX.min(self.bytes_max / 2);
+        if self.spare.len() < SPARE_MAX && kept + changes.bytes.capacity() <= kept_max {
             changes.clear();
             self.spare.push(mem::take(changes));
         }

@@ -28,13 +28,33 @@ pub(super) const VARLENA: Storage = Storage {
 };
 
 /// The TOASTed values written for the next row of a transaction.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Toast {
     values: BTreeMap<u32, Vec<u8>>,
     bytes: usize,
+    bytes_max: usize,
+}
+
+impl Default for Toast {
+    fn default() -> Self {
+        Self {
+            values: BTreeMap::new(),
+            bytes: 0,
+            bytes_max: VALUE_BYTES_MAX,
+        }
+    }
 }
 
 impl Toast {
+    pub(super) fn set_limit(&mut self, row_bytes_max: usize) {
+        self.bytes_max = row_bytes_max.min(VALUE_BYTES_MAX);
+    }
+
+    /// Returns the size above which a row falls back to the slot.
+    pub(super) const fn bytes_max(&self) -> usize {
+        self.bytes_max
+    }
+
     /// Adds a row of a TOAST table. The chunks of a value arrive in order.
     pub(super) fn add(&mut self, row: &[u8]) -> Option<()> {
         let mut tuple = Tuple::new(row)?;
@@ -51,13 +71,13 @@ impl Toast {
             .or_default()
             .extend_from_slice(chunk);
         self.bytes += chunk.len();
-        (self.bytes <= VALUE_BYTES_MAX).then_some(())
+        (self.bytes <= self.bytes_max).then_some(())
     }
 
     #[inline]
     pub(super) fn clear(&mut self) {
         if self.bytes > 0 {
-            *self = Self::default();
+            (self.values, self.bytes) = (BTreeMap::new(), 0);
         }
     }
 
@@ -73,6 +93,16 @@ impl Toast {
             Some(value) => Some(Datum::Plain(value)),
         }
     }
+}
+
+/// Returns the size that [`decompress`] would allocate for a value, or zero if it is not compressed.
+pub(super) fn plain_bytes(datum: Datum<'_>) -> usize {
+    let Datum::Compressed(bytes) = datum else {
+        return 0;
+    };
+    Fields(bytes)
+        .u32()
+        .map_or(0, |header| (header & SIZE) as usize)
 }
 
 /// Decompresses the contents of a [`Datum::Compressed`].

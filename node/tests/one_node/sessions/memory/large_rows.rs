@@ -16,7 +16,7 @@ use crate::{
 
 #[tokio::test(flavor = "multi_thread")]
 async fn logical_replicas_take_turns_at_large_rows_while_most_are_locked() -> Result<()> {
-    // Beside a locked replica, the limit holds for rows of up to 1/16 of it.
+    // Rows above 1/16 of the limit would have to wait for the locked replicas.
     let (replicas, row_bytes) = sized((3, 7_000_000), (12, 10_000_000));
     let (ids, _) = backlog();
     let (harness, copies) = tokio::try_join!(captured_by(limited()), Server::start())?;
