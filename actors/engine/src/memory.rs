@@ -22,8 +22,17 @@ pub const EXCESS_TOLERATED: Duration = Duration::from_secs(30);
 /// How long a source keeps its turn at capture while it is blocked. Memory is measured at least once in this time.
 const CAPTURE_TURN_MIN: Duration = Duration::from_millis(250);
 
+/// How long a source without a large row keeps its turn while memory is short. It may be assembling one.
+const CAPTURE_TURN_MAX: Duration = Duration::from_secs(4);
+
+/// A source that has been at one large row for this long is stalled, and all its memory has been measured.
+const CAPTURE_STALL: Duration = Duration::from_secs(20);
+
 /// The default of `limits.max_row` if memory allows it, and the largest row that the WAL reader decodes.
 const ROW_BYTES_DEFAULT: usize = 64 << 20;
+
+/// The default of `limits.max_row` for limits from 128 MiB to 256 MiB.
+const ROW_BYTES_SMALL_NODE: usize = 16 << 20;
 
 /// Smaller buffers would save little memory, and cost many system calls.
 const CAPTURE_BUFFER_BYTES_MIN: usize = 256 << 10;
@@ -54,6 +63,14 @@ impl JobCounts {
     }
 }
 
+/// A source's turn at capture, which may have been revoked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TurnState {
+    pub held_for: Duration,
+    /// The size of its large row, or zero if it has none.
+    pub row_bytes: usize,
+}
+
 /// The reserved bytes of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
@@ -75,10 +92,14 @@ impl MemoryLimit {
         Self((available / 4 * 3).max(Self::MIN.0))
     }
 
-    /// The default of `limits.max_row`. Capturing or converting a row takes about four copies of it.
+    /// The default of `limits.max_row`. Sources, sinks, replicas and dumps may each hold several copies of a
+    /// row at the same time. A small node is unlikely to run all of them, so it accepts up to an eighth.
     #[must_use]
     pub fn row_default(self) -> usize {
-        self.large_rows().min(ROW_BYTES_DEFAULT)
+        (self.0 / 16).clamp(
+            self.large_rows().min(ROW_BYTES_SMALL_NODE),
+            ROW_BYTES_DEFAULT,
+        )
     }
 
     /// Bytes in the receive buffer of a source, if the node reads `sources` of them. A larger message
@@ -103,11 +124,16 @@ impl MemoryLimit {
     }
 
     /// Returns whether a source's turn passes to the next source although it has not ended. A source
-    /// whose database or change log is down would otherwise stop the others. Its memory has been
-    /// measured by then, so a large row keeps the turn only while memory is short.
+    /// whose database or change log is down would otherwise stop the others. The turn passes at once
+    /// if there is room for all large rows that are still arriving.
     #[must_use]
-    pub fn revokes_turn(self, resident: usize, held_for: Duration, has_large_row: bool) -> bool {
-        held_for >= CAPTURE_TURN_MIN && (!has_large_row || resident <= self.target())
+    pub fn revokes_turn(self, resident: usize, turn: TurnState, all: &[TurnState]) -> bool {
+        let arriving = all.iter().filter(|it| it.held_for < CAPTURE_STALL);
+        // A row is received, and then encoded.
+        let expected: usize = arriving.map(|it| it.row_bytes * 2).sum();
+        let has_room = resident.saturating_add(expected) <= self.target();
+        has_room && turn.held_for >= CAPTURE_TURN_MIN
+            || turn.row_bytes == 0 && turn.held_for >= CAPTURE_TURN_MAX
     }
 
     /// Returns whether a row of `bytes` may be converted beside the row of a slow converter, although
@@ -319,10 +345,8 @@ mod tests {
             buffers,
             [(10 * MIB, 20 * MIB), (2 * MIB, 4 * MIB), (MIB / 4, MIB / 4)]
         );
-        assert_eq!(
-            [LIMIT, MemoryLimit::NONE].map(MemoryLimit::row_default),
-            [40 * MIB, 64 * MIB]
-        );
+        let rows = [64, 128, 256, 512, 4_096].map(|mib| MemoryLimit(mib * MIB).row_default() / MIB);
+        assert_eq!(rows, [8, 16, 16, 32, 64]);
     }
 
     #[test]
@@ -340,11 +364,18 @@ mod tests {
 
     #[test]
     fn a_blocked_source_keeps_its_turn_only_for_a_large_row_while_memory_is_short() {
-        let long = Duration::from_secs(1);
-        assert!(!LIMIT.revokes_turn(0, Duration::from_millis(10), false));
-        assert!(LIMIT.revokes_turn(200 * MIB, long, true));
-        assert!(LIMIT.revokes_turn(300 * MIB, long, false));
-        assert!(!LIMIT.revokes_turn(300 * MIB, long, true));
+        let turn = |millis, mib| TurnState {
+            held_for: Duration::from_millis(millis),
+            row_bytes: mib * MIB,
+        };
+        let revokes = |resident, all: &[TurnState]| LIMIT.revokes_turn(resident * MIB, all[0], all);
+        assert!(!revokes(0, &[turn(10, 0)]));
+        assert!(!revokes(300, &[turn(1_000, 0)]));
+        assert!(revokes(300, &[turn(5_000, 0)]));
+        assert!(revokes(200, &[turn(1_000, 30)]));
+        assert!(!revokes(200, &[turn(1_000, 30), turn(2_000, 30)]));
+        assert!(revokes(200, &[turn(1_000, 30), turn(60_000, 30)]));
+        assert!(!revokes(300, &[turn(60_000, 30)]));
     }
 
     #[test]

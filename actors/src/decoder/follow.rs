@@ -73,8 +73,7 @@ impl SlotReader {
         let _confirmer = spawn(TaskKind::StatusUpdates, &self.spec.source, confirmer);
         let status = stream.status();
         self.set_state(AgentState::Following);
-        let hold = sleep_until(self.started);
-        let mut hold = pin!(hold);
+        let mut hold = pin!(sleep_until(self.started));
         let (mut is_holding, mut is_leaving) = (false, false);
         let mut probe = BacklogProbe::new(self.read_position().reached);
         let mut silence = SilenceWatch::new(&self.spec, Arc::clone(&self.status));

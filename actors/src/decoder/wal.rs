@@ -255,9 +255,10 @@ impl SlotReader {
                     continue;
                 }
             }
-            let is_large = message.is_some_and(|it| it.len() > large_bytes);
+            let bytes = message.map_or(0, <[u8]>::len);
+            let is_large = bytes > large_bytes;
             if let Some(turn) = turn.as_ref().filter(|_| is_large) {
-                turn.record_large_row();
+                turn.record_large_row(bytes);
             }
             // Decode the messages that precede an error, too.
             self.decode(reading.buffer.messages().chain(message))

@@ -12,7 +12,7 @@ use std::{
     },
 };
 
-use pgcapture_engine::memory::{MemoryLimit, WAIT_TOLERATED};
+use pgcapture_engine::memory::{MemoryLimit, TurnState, WAIT_TOLERATED};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, timeout},
@@ -33,9 +33,18 @@ pub(crate) struct Captures {
 #[derive(Debug)]
 struct Holder {
     since: Instant,
-    has_large_row: bool,
+    row_bytes: usize,
     is_revoked: Arc<AtomicBool>,
-    _permit: OwnedSemaphorePermit,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Holder {
+    fn state(&self) -> TurnState {
+        TurnState {
+            held_for: self.since.elapsed(),
+            row_bytes: self.row_bytes,
+        }
+    }
 }
 
 impl Captures {
@@ -56,16 +65,17 @@ impl Captures {
 
     /// Passes on the turns of blocked sources. See [`MemoryLimit::revokes_turn`].
     pub(super) fn revoke_turns(&self, resident: usize) {
-        self.turns().retain(|_, holder| {
-            let is_revoked =
-                self.limit
-                    .revokes_turn(resident, holder.since.elapsed(), holder.has_large_row);
-            holder.is_revoked.store(is_revoked, Relaxed);
-            !is_revoked
-        });
+        let mut turns = self.turns();
+        let all: Vec<_> = turns.values().map(Holder::state).collect();
+        for holder in turns.values_mut() {
+            if self.limit.revokes_turn(resident, holder.state(), &all) {
+                holder.permit = None;
+                holder.is_revoked.store(true, Relaxed);
+            }
+        }
     }
 
-    async fn take_turn(self: Arc<Self>, bytes: usize, has_large_row: bool) -> CaptureTurn {
+    async fn take_turn(self: Arc<Self>, bytes: usize, row_bytes: usize) -> CaptureTurn {
         let units = units_of(bytes.min(self.limit.large_rows()));
         let mut acquire = pin!(Arc::clone(&self.room).acquire_many_owned(units));
         let permit = match timeout(WAIT_TOLERATED, &mut acquire).await {
@@ -78,9 +88,9 @@ impl Captures {
         let (id, is_revoked) = (self.next_id.fetch_add(1, Relaxed), Arc::default());
         let holder = Holder {
             since: Instant::now(),
-            has_large_row,
+            row_bytes,
             is_revoked: Arc::clone(&is_revoked),
-            _permit: permit.expect("the semaphore is never closed"),
+            permit: Some(permit.expect("the semaphore is never closed")),
         };
         self.turns().insert(id, holder);
         CaptureTurn {
@@ -135,14 +145,14 @@ impl CaptureShare {
 
     /// Waits until the source may receive a message of `bytes`. The source must hold no other turn.
     pub(crate) fn message_turn(&self, bytes: usize) -> impl Future<Output = CaptureTurn> + use<> {
-        Arc::clone(self.captures()).take_turn(bytes, true)
+        Arc::clone(self.captures()).take_turn(bytes, bytes)
     }
 
     /// Waits until the source may decode WAL. The source must hold no other turn.
     pub(crate) async fn wal_turn(&self) -> CaptureTurn {
         let captures = Arc::clone(self.captures());
         let bytes = captures.limit.wal_turn();
-        captures.take_turn(bytes, false).await
+        captures.take_turn(bytes, 0).await
     }
 
     fn captures(&self) -> &Arc<Captures> {
@@ -160,9 +170,9 @@ pub(crate) struct CaptureTurn {
 
 impl CaptureTurn {
     /// Records that the source now holds a large row.
-    pub(crate) fn record_large_row(&self) {
+    pub(crate) fn record_large_row(&self, bytes: usize) {
         if let Some(holder) = self.captures.turns().get_mut(&self.id) {
-            holder.has_large_row = true;
+            holder.row_bytes = bytes;
         }
     }
 
@@ -204,7 +214,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_blocked_source_holds_up_the_others_only_while_memory_is_short() {
         let captures = captures();
-        let blocked = captures.share().message_turn(100 * MIB).await;
+        let blocked = captures.share().message_turn(16 * MIB).await;
         let mut next = pin!(captures.share().message_turn(MIB));
         assert!(timeout(WAIT, &mut next).await.is_err());
         captures.revoke_turns(128 * MIB);
@@ -219,7 +229,7 @@ mod tests {
         let captures = captures();
         let share = captures.share();
         let (small, large) = (share.wal_turn().await, share.wal_turn().await);
-        large.record_large_row();
+        large.record_large_row(MIB);
         assert!(timeout(WAIT, share.wal_turn()).await.is_err());
         captures.revoke_turns(128 * MIB);
         assert!(small.is_revoked() && !large.is_revoked());

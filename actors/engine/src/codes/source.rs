@@ -330,7 +330,7 @@ pub const MESSAGE_TOO_LARGE: ErrorCode = ErrorCode {
     title: "a change is larger than the limit",
     text: "A row in the stream is larger than the configured limit. Skipping it would leave a gap, so the \
            source stops.",
-    next: "Raise limits.max_row in the node's configuration, with limits.memory at least eight times as \
+    next: "Raise limits.max_row in the node's configuration, with limits.memory at least 16 times as \
            large, and restart the node.",
 };
 
@@ -528,9 +528,10 @@ pub const ROW_TOO_LARGE: ErrorCode = ErrorCode {
     code: "PGC-S41",
     title: "a row is larger than the limit",
     text: "A row (or logical message) exceeds the source's size limit. The source stops before that row: no \
-           change is skipped, and PostgreSQL retains the WAL.",
+           change is skipped, and PostgreSQL retains the WAL. With REPLICA IDENTITY FULL, the size of an \
+           update includes the old row.",
     next: "Raise limits.max_row in the node's configuration above the size in the message, with \
-           limits.memory at least eight times as large, and restart the node: nothing is lost.",
+           limits.memory at least 16 times as large, and restart the node: nothing is lost.",
 };
 
 pub const TEXT_NOT_UTF8: ErrorCode = ErrorCode {

@@ -93,6 +93,7 @@ impl Harness {
             progress_requests: ProgressRequests::new(log.requested_progress()),
             meter: DecodeMeter::new("test", *decoder.counters()),
             decoder: Arc::new(Decoder::start("test", decoder, confirm)),
+            memory: Default::default(),
             keys: Default::default(),
             guard: Default::default(),
             old_rows: Default::default(),

@@ -186,12 +186,28 @@ pub struct Limits {
     /// How long a new session waits for an unavailable change log, for example during a failover.
     /// The consumer then gets an error and reconnects. From `1s` to `10m`.
     pub open_timeout: Span,
-    /// Maximum row size. A larger row halts its source with an error. The default is an eighth of
-    /// `limits.memory` if that is less. With a higher value, a large row can exceed the memory limit.
+    /// Maximum row size, including the old row of an update. A larger row halts its source with an error.
+    /// The default is lower if `limits.memory` is below 1 GiB. With a higher value, a large row can exceed
+    /// the memory limit.
     pub max_row: Size,
 }
 
 impl Limits {
+    fn take(reader: &mut Reader) -> Self {
+        let memory = reader.find("limits.memory");
+        let row_default = Size(memory_limit(memory).row_default() as u64);
+        Self {
+            memory,
+            sessions: reader.get("limits.sessions", 20_000),
+            subscriptions: reader.get("limits.subscriptions", 20_000),
+            in_flight: reader.get("limits.in_flight", Size(256 << 20)),
+            max_unacked: reader.get("limits.max_unacked", 5_000),
+            ack_timeout: reader.find("limits.ack_timeout"),
+            open_timeout: reader.get("limits.open_timeout", Span::from_secs(10)),
+            max_row: reader.get("limits.max_row", row_default),
+        }
+    }
+
     /// Returns `limits.memory`, or its default for this process. Without `/proc` there is no default.
     #[must_use]
     pub fn memory_limit(&self) -> MemoryLimit {
@@ -359,18 +375,7 @@ impl Config {
             key: reader.find("tls.key"),
             client_ca: reader.find("tls.client_ca"),
         };
-        let memory = reader.find("limits.memory");
-        let row_default = Size(memory_limit(memory).row_default() as u64);
-        let limits = Limits {
-            memory,
-            sessions: reader.get("limits.sessions", 20_000),
-            subscriptions: reader.get("limits.subscriptions", 20_000),
-            in_flight: reader.get("limits.in_flight", Size(256 << 20)),
-            max_unacked: reader.get("limits.max_unacked", 5_000),
-            ack_timeout: reader.find("limits.ack_timeout"),
-            open_timeout: reader.get("limits.open_timeout", Span::from_secs(10)),
-            max_row: reader.get("limits.max_row", row_default),
-        };
+        let limits = Limits::take(reader);
         let log = Log {
             segment: reader.get("log.segment", Size(64 << 20)),
             queue: reader.get("log.queue", Size(32 << 20)),

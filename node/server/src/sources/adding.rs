@@ -71,6 +71,7 @@ impl Sources {
             return self.plan_existing(definition, &source).await;
         }
         self.check_log(definition)?;
+        self.check_memory(|jobs| jobs.sources += 1)?;
         self.plan_new_options(definition).await?;
         if !definition.has_database() {
             return Ok(self.plan_followed(definition).await);

@@ -2,15 +2,15 @@
 //! and readers of a missing range.
 
 use futures_util::future::try_join_all;
-use pgcapture_harness::{Capture, Cluster, Harness, Result, Server, Session, until};
+use pgcapture_harness::{Capture, Cluster, Harness, Node, Result, Server, Session, until};
 use serde_json::Value;
 
 use super::{
-    assert_within_limit, backlog, insert, limited, metric, narrow_channel, open, read_until,
-    run_each, sized,
+    assert_within_limit, backlog, insert, limited, limits, metric, narrow_channel, open,
+    read_until, run_each, sized,
 };
 use crate::{
-    T,
+    PROGRAM, T,
     support::{clusters::LONG_TIMEOUTS, setups::captured_by},
 };
 
@@ -68,7 +68,8 @@ async fn logical_replicas_take_turns_at_large_rows_while_most_are_locked() -> Re
 #[tokio::test(flavor = "multi_thread")]
 async fn dumps_take_turns_at_very_large_rows() -> Result<()> {
     let (consumers, rows, row_bytes) = sized((2, 4, 10_000_000), (6, 6, 32_000_000));
-    let harness = Harness::bare(Server::setup(), limited()).await?;
+    let node = Node::setup(PROGRAM).config(&format!("{}\nmax_row = \"32MiB\"", limits()));
+    let harness = Harness::bare(Server::setup(), node).await?;
     let fill = format!("INSERT INTO t SELECT generate_series(1, {rows}), repeat('x', {row_bytes})");
     harness.captures(&format!("{T}; {fill}"), "").await?;
     let node = &harness.node;

@@ -2,7 +2,7 @@
 
 use pgcapture_harness::{Harness, Node, Result, Server};
 
-use super::{assert_within_limit, limited, metric, read_until, run_each, sized};
+use super::{assert_within_limit, limit_mib, limited, read_until, run_each, sized};
 use crate::{PROGRAM, T, support::setups::captured_by};
 
 /// Restarts a node whose sources all have the rows of `fill` as their backlog.
@@ -57,12 +57,10 @@ async fn wal_readers_share_the_memory_for_open_transactions() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_row_above_an_eighth_of_the_limit_halts_its_source_until_the_limit_is_raised()
--> Result<()> {
+async fn a_row_that_cannot_fit_halts_its_source_until_the_limit_is_raised() -> Result<()> {
     let mut harness = captured_by(limited()).await?;
     harness.node.run("source set shop --reader log").await?;
-    let limit = metric(&harness.node, "pgcapture_memory_limit_bytes").await? as u64;
-    let bytes = limit / 8 + 1;
+    let bytes = (16 << 20) + 1;
     harness
         .server
         .sql(&format!("INSERT INTO t VALUES (1, repeat('x', {bytes}))"))
@@ -71,8 +69,8 @@ async fn a_row_above_an_eighth_of_the_limit_halts_its_source_until_the_limit_is_
     let diagnostic = status.trouble.unwrap_or_default();
     assert!(diagnostic.next.contains("limits.memory"), "{diagnostic:?}");
     assert_within_limit(&harness.node).await?;
-    let (old, new) = (format!("{}MiB", limit >> 20), format!("{}MiB", limit >> 19));
-    let raised = harness.node.configuration()?.replace(&old, &new);
+    let limit = format!("{}MiB", limit_mib());
+    let raised = harness.node.configuration()?.replace(&limit, "512MiB");
     harness.node.configure(&raised)?;
     harness.node.crash().await?;
     assert_eq!(
