@@ -23,6 +23,7 @@ mod slot_watch;
 
 mod ddl_maintenance;
 mod table_poller;
+mod table_warnings;
 
 mod partition_watch;
 

@@ -24,7 +24,7 @@ use pgcapture_engine::{
 };
 use tokio::{
     sync::watch,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::{
@@ -54,6 +54,9 @@ pub trait ReplicaContext: Send + Sync {
 
     /// Returns why the replica cannot advance without intervention, or `None` if it can.
     fn stall_reason(&self) -> Option<String>;
+
+    /// Returns whether tables of the replica are being copied again.
+    fn is_recopying(&self) -> bool;
 }
 
 /// One comparison. Dropping it cancels the comparison, resumes the replica and discards an
@@ -254,9 +257,30 @@ impl Verifier<'_> {
     }
 
     /// Takes a snapshot of each side at the same position, and leaves the gate closed at that
-    /// position.
+    /// position. Waits for tables that are being copied again.
     async fn take_snapshots(&self) -> Result<Pair, CopyError> {
+        let (started, wait_max) = (Instant::now(), self.options.wait_max);
+        loop {
+            if let Some(pair) = self.try_take_snapshots().await? {
+                return Ok(pair);
+            }
+            // A recopy ends only when the applier reaches the position of its rows.
+            self.gate.open();
+            if started.elapsed() >= wait_max {
+                let what = format!("a table is still being copied again after {wait_max:?}");
+                return Err(check_error(&codes::POSITION_NOT_REACHED, what));
+            }
+            self.report_progress("waiting for a table that is being copied again".to_owned());
+            sleep(POLL_INTERVAL_MAX).await;
+        }
+    }
+
+    /// Returns `None` if a table is being copied again.
+    async fn try_take_snapshots(&self) -> Result<Option<Pair>, CopyError> {
         self.check_moving()?;
+        if self.context.is_recopying() {
+            return Ok(None);
+        }
         let VerifyOptions {
             parallel, wait_max, ..
         } = self.options;
@@ -277,30 +301,32 @@ impl Verifier<'_> {
         let source = Side::source(&self.source, &snapshot, parallel).await?;
         self.report_progress(format!("waiting for the replica to reach {at}"));
         let arrived = timeout(wait_max, self.wait_for_replica(&mut replica, at)).await;
-        arrived.map_err(|_elapsed| {
+        let has_arrived = arrived.map_err(|_elapsed| {
             let what = format!("the replica has not reached {at} within {wait_max:?}");
             check_error(&codes::POSITION_NOT_REACHED, what)
         })??;
-        if replica.has_stale_tables().await? {
-            let what = "a table of the replica is being copied again".to_owned();
-            return Err(check_error(&codes::POSITION_NOT_REACHED, what));
+        if !has_arrived || replica.has_stale_tables().await? {
+            return Ok(None);
         }
-        Pair::new(source, replica, at).await
+        Pair::new(source, replica, at).await.map(Some)
     }
 
     /// Takes snapshots of the replica until one contains exactly the transactions committed before
-    /// `at`.
-    async fn wait_for_replica(&self, replica: &mut Side, at: Lsn) -> Result<(), CopyError> {
+    /// `at`. Returns `false` if a recopy starts first.
+    async fn wait_for_replica(&self, replica: &mut Side, at: Lsn) -> Result<bool, CopyError> {
         let mut backoff = Backoff::new(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
         loop {
             self.log.request_progress(at);
             let applied = replica.snapshot(&self.id).await?;
             let is_there = self.is_at(applied, at).await;
             if is_there.map_err(|what| check_error(&codes::POSITION_NOT_REACHED, what))? {
-                return Ok(());
+                return Ok(true);
             }
             replica.commit().await?;
             self.check_moving()?;
+            if self.context.is_recopying() {
+                return Ok(false);
+            }
             sleep(backoff.next_delay(rand::random())).await;
         }
     }

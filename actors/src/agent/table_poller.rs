@@ -16,8 +16,8 @@ use pgcapture_engine::{
     dump::TableName,
     duty_cycle::DutyCycle,
     tables::{
-        coverage::{Coverage, Missing, MissingReason, Publication, Table, evaluate},
-        watch::{Outcome, Partial, PublicationSnapshot, TableWatch, add_statement},
+        coverage::{Coverage, Publication, Table, evaluate},
+        watch::{Outcome, PublicationSnapshot, TableWatch, add_statement},
     },
 };
 use tokio::{
@@ -32,6 +32,7 @@ use super::{
     parts::PipelineParts,
     probes::ServerProbe,
     status::{Diagnostic, TableLeftOut, TableList},
+    table_warnings::{self, abbreviated_list},
     warnings,
 };
 use crate::postgres::{
@@ -61,17 +62,6 @@ const ADDED_MAX: usize = 100;
 /// The application's DDL queues behind this lock request. A wait as long as `deadlock_timeout`
 /// could make that DDL the victim of a deadlock.
 const LOCK_TIMEOUT: &str = "100ms";
-
-/// Maximum tables and statements listed in a warning. `source show` lists all of them.
-const NAMED_MAX: usize = 5;
-
-/// The warning codes that this module manages.
-const CODES: [&str; 4] = [
-    codes::IDENTITY_MISSING.code,
-    codes::TABLES_MISSING.code,
-    codes::PUBLICATION_PARTIAL.code,
-    codes::PARTITIONS_RENAMED.code,
-];
 
 #[derive(Debug)]
 pub(super) struct TablePoller {
@@ -147,7 +137,8 @@ impl TablePoller {
         };
         if outcome.add.is_empty() {
             let is_mirrored = self.mirror(&mut connection).await?;
-            self.report(&mut connection, &coverage, &outcome).await?;
+            self.report(&mut connection, wanted, &coverage, &outcome)
+                .await?;
             return Ok(is_mirrored && is_ddl_maintained);
         }
         let add = std::mem::take(&mut outcome.add);
@@ -159,7 +150,8 @@ impl TablePoller {
         let Some((coverage, outcome)) = self.find(&mut connection, wanted).await? else {
             return Ok(true);
         };
-        self.report(&mut connection, &coverage, &outcome).await?;
+        self.report(&mut connection, wanted, &coverage, &outcome)
+            .await?;
         Ok(outcome.add.is_empty() && is_mirrored && is_ddl_maintained)
     }
 
@@ -291,6 +283,7 @@ impl TablePoller {
     async fn report(
         &self,
         connection: &mut Connection,
+        wanted: &CaptureSpec,
         coverage: &Coverage,
         outcome: &Outcome,
     ) -> Result<(), PgError> {
@@ -310,17 +303,12 @@ impl TablePoller {
         self.parts
             .status
             .send_modify(|status| status.tables = Some(list));
-        let warnings = [
-            identity_warning(coverage),
-            missing(&outcome.missing),
-            partial(&self.parts.spec.publication, &outcome.partial),
-            renamed(
-                &self.parts.spec.publication,
-                outcome.restore_via_root.as_deref(),
-            ),
-        ];
-        let warnings = warnings.into_iter().flatten().collect();
-        warnings::update(&self.parts, &CODES, warnings);
+        let detaches = match wanted.has_replicas {
+            true => catalog::unfinished_detaches(connection).await?,
+            false => Vec::new(),
+        };
+        let found = table_warnings::all(&self.parts.spec.publication, coverage, outcome, &detaches);
+        warnings::update(&self.parts, &table_warnings::CODES, found);
         let (parts, has_ddl) = (&self.parts, ddl.captured_by() != DdlRecorder::Disabled);
         parts
             .partitions
@@ -380,97 +368,4 @@ fn captured_text(wanted: &CaptureSpec, tables: &[TableName]) -> String {
          start {stream} --table {dumped}`",
         names.join(", ")
     )
-}
-
-/// Returns the warning for published tables without a usable replica identity.
-///
-/// If the publication currently omits UPDATE and DELETE, nothing fails yet. The tables must be
-/// fixed before those operations are restored.
-fn identity_warning(coverage: &Coverage) -> Option<Diagnostic> {
-    let harmed = coverage.captured.iter().flat_map(|it| &it.write_blocked);
-    let harmed: Vec<_> = harmed.collect();
-    let names = harmed.iter().map(|(table, _)| table.to_string());
-    let names = abbreviated_list(names)?;
-    Some(Diagnostic {
-        code: codes::IDENTITY_MISSING.code,
-        text: format!(
-            "the application's UPDATE and DELETE statements fail on tables that publish these operations but \
-             have no usable replica identity: {names}"
-        ),
-        next: suggested_fixes(harmed.iter().map(|(_, help)| help.as_deref())),
-    })
-}
-
-/// Returns the warning for selected tables that could be captured but are not.
-fn missing(missing: &[Missing]) -> Option<Diagnostic> {
-    let is_possible = |why: &MissingReason| {
-        !matches!(
-            why,
-            MissingReason::Unlogged | MissingReason::Foreign | MissingReason::NoPartition
-        )
-    };
-    let missing = missing.iter().filter(|it| is_possible(&it.reason));
-    let missing: Vec<_> = missing.collect();
-    let names = missing
-        .iter()
-        .map(|it| format!("{} ({})", it.table, it.reason));
-    let names = abbreviated_list(names)?;
-    Some(Diagnostic {
-        code: codes::TABLES_MISSING.code,
-        text: format!("matching tables are not captured: {names}"),
-        next: suggested_fixes(missing.iter().map(|it| it.help.as_deref())),
-    })
-}
-
-/// Returns the warning for a publication that omits changes.
-fn partial(publication: &str, partial: &Partial) -> Option<Diagnostic> {
-    if partial.is_whole() {
-        return None;
-    }
-    let operations = partial.operations.join(", ");
-    let filtered = abbreviated_list(partial.filtered.iter().map(ToString::to_string));
-    let operations = (!operations.is_empty()).then(|| format!("does not publish {operations}"));
-    let filtered = filtered.map(|tables| format!("has a row filter or column list for {tables}"));
-    let what: Vec<_> = operations.into_iter().chain(filtered).collect();
-    Some(Diagnostic {
-        code: codes::PUBLICATION_PARTIAL.code,
-        text: format!("publication \"{publication}\" {}", what.join(" and ")),
-        next: partial.fix_sql(publication),
-    })
-}
-
-fn renamed(publication: &str, names_back: Option<&str>) -> Option<Diagnostic> {
-    names_back.map(|statement| Diagnostic {
-        code: codes::PARTITIONS_RENAMED.code,
-        text: format!(
-            "publish_via_partition_root of publication \"{publication}\" was changed: rows of partitions now \
-             arrive under different table names"
-        ),
-        next: statement.to_owned(),
-    })
-}
-
-/// Joins the first few texts and counts the rest. Returns `None` if there are none.
-fn abbreviated_list(texts: impl Iterator<Item = String>) -> Option<String> {
-    let mut texts: Vec<String> = texts.collect();
-    let more = texts.len().saturating_sub(NAMED_MAX);
-    texts.truncate(NAMED_MAX);
-    if more > 0 {
-        texts.push(format!("{more} more"));
-    }
-    (!texts.is_empty()).then(|| texts.join(", "))
-}
-
-fn suggested_fixes<'a>(helps: impl Iterator<Item = Option<&'a str>>) -> String {
-    let helps: Vec<_> = helps.flatten().collect();
-    match helps.get(..NAMED_MAX) {
-        _ if helps.is_empty() => "run `pgcapture source show NAME` for details".to_owned(),
-        Some(first) if helps.len() > NAMED_MAX => {
-            format!(
-                "{} and more: `pgcapture source show NAME -o json` lists all statements",
-                first.join(" ")
-            )
-        }
-        _ => helps.join(" "),
-    }
 }

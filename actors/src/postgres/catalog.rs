@@ -52,6 +52,7 @@ pub use self::{
     tables::{
         filtered_tables, full_identity_keys, publication, published_ancestor,
         published_generated_columns, published_names, published_tables, tables_fingerprint,
+        unfinished_detaches,
     },
     types::{TypeLayout, columns_without_binary, object_names, user_types},
     waits::{

@@ -305,13 +305,18 @@ async fn recording_a_statement_waits_for_no_table_that_it_does_not_lock_on_each_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_role_can_be_dropped_as_soon_as_it_has_lost_its_tables() -> Result<()> {
-    let tables = "CREATE ROLE reader; CREATE ROLE former; CREATE ROLE app; CREATE TABLE t (id int PRIMARY KEY); \
-                  ALTER TABLE t OWNER TO former; GRANT SELECT ON t TO reader, app";
+    let tables = "CREATE ROLE reader; CREATE ROLE former; CREATE ROLE app; CREATE ROLE strict_reader; \
+                  CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t OWNER TO former; \
+                  GRANT SELECT ON t TO reader, strict_reader, app";
     let harness = captured_with(tables, "").await?;
     for (role, statement) in [
         (
             "reader",
             "REVOKE SELECT ON ALL TABLES IN SCHEMA public FROM reader",
+        ),
+        (
+            "strict_reader",
+            "BEGIN ISOLATION LEVEL SERIALIZABLE; REVOKE SELECT ON t FROM strict_reader; COMMIT",
         ),
         ("former", "ALTER TABLE t OWNER TO app"),
         ("app", "DROP TABLE t"),

@@ -121,6 +121,27 @@ async fn differences_are_found_and_repaired_during_writes() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_verification_waits_for_a_recopy() -> Result<()> {
+    let mut harness = Harness::bare(Server::setup(), Node::setup(PROGRAM)).await?;
+    let table = "CREATE TABLE a (id int PRIMARY KEY); INSERT INTO a VALUES (1)";
+    harness.captures(table, "").await?;
+    let replica = Server::start().await?;
+    harness.node.set("REPLICA", &replica.url("postgres"));
+    let node = &harness.node;
+    node.run(ADD).await?;
+
+    let locker = replica.session("postgres").await?;
+    locker.sql("DELETE FROM a").await?;
+    locker.sql("BEGIN; LOCK a").await?;
+    node.run("replica recopy r1 public.a").await?;
+    node.run("replica verify r1 --wait 100ms # 3: PGC-V02 … still being copied again")
+        .await?;
+    let unlock = locker.sql("SELECT pg_sleep(1); COMMIT");
+    tokio::try_join!(node.run("replica verify r1 # all equal"), unlock)?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_different_encoding_or_a_concurrently_emptied_table_is_not_a_difference() -> Result<()> {
     let latin = Server::setup().initdb("--encoding=LATIN1");
     let mut harness = Harness::bare(latin, Node::setup(PROGRAM)).await?;

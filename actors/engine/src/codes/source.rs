@@ -65,6 +65,7 @@ pub const ALL: &[&ErrorCode] = &[
     &PUBLICATION_PARTIAL,
     &SYNCHRONOUS,
     &PARTITIONS_RENAMED,
+    &DETACH_UNFINISHED,
     &DDL_MISSING,
     &DDL_OUTDATED,
     &OPTION_UNSUPPORTED,
@@ -666,6 +667,17 @@ pub const PARTITIONS_RENAMED: ErrorCode = ErrorCode {
            name of the partitioned table. When it is off, they carry the name of their partition. \
            Consumers that filter on the previous name receive none of these rows.",
     next: "Run the statement shown in the warning, or update the consumers.",
+};
+
+pub const DETACH_UNFINISHED: ErrorCode = ErrorCode {
+    code: "PGC-S85",
+    title: "the detach of a partition has not finished",
+    text: "DETACH PARTITION … CONCURRENTLY is waiting for older transactions, or was interrupted. The source \
+           already leaves the partition out of its parent, while logical replicas do so only when the detach \
+           finishes. Until then, the parent can have more rows on a replica, and a TRUNCATE of the parent can \
+           empty the partition there.",
+    next: "If the statement is no longer running, run the statement shown in the warning. Replicas then copy \
+           the partition again.",
 };
 
 pub const DDL_OUTDATED: ErrorCode = ErrorCode {

@@ -265,6 +265,17 @@ pub async fn tables_fingerprint(connection: &mut Connection) -> Result<String, P
     connection.query_value(&sql, &[]).await
 }
 
+/// Returns each partition whose concurrent detach has not finished, with its parent. Both are quoted SQL names.
+pub async fn unfinished_detaches(
+    connection: &mut Connection,
+) -> Result<Vec<(String, String)>, PgError> {
+    let sql = "SELECT inhrelid::regclass::text AS child, inhparent::regclass::text AS parent \
+               FROM pg_inherits WHERE inhdetachpending ORDER BY 1";
+    let rows = connection.query(sql, &[]).await?;
+    let names = |row: &Row| Ok((row.get("child")?, row.get("parent")?));
+    rows.iter().map(names).collect()
+}
+
 /// Returns the OIDs of a publication's tables that have a row filter or a column list.
 pub async fn filtered_tables(
     connection: &mut Connection,

@@ -45,18 +45,18 @@ BEGIN
 END
 $function$;
 
--- Before DROP OWNED: revokes our grants from the roles that the text may name. A role that is no superuser could not revoke
--- them, and could then not drop the role.
-CREATE OR REPLACE FUNCTION pgcapture.forget_readers(message text)
+-- Revokes the grants that update_readers() has made to these roles. They would make DROP ROLE fail.
+CREATE OR REPLACE FUNCTION pgcapture.forget_readers(names name[])
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     granted record;
 BEGIN
-    FOR granted IN SELECT s.ctid, name, relation FROM pgcapture.ddl_state s
-        JOIN pg_roles ON rolname = name JOIN pg_class c ON c.oid = relation
-        WHERE kind = 'reader' AND name <> 'pg_database_owner'
-        AND pg_has_role(current_setting('pgcapture.caller_role')::name, name, 'USAGE')
-        AND (position(lower(name) IN lower(message)) > 0 OR message ~* '(current|session)_(user|role)')
+    -- Reading the state without need could make a serializable transaction fail.
+    IF names = '{}' THEN
+        RETURN;
+    END IF;
+    FOR granted IN SELECT s.ctid, name, relation FROM pgcapture.ddl_state s JOIN pg_class c ON c.oid = relation
+        WHERE kind = 'reader' AND name = ANY (names)
     LOOP
         IF pgcapture.run_own(format('REVOKE SELECT ON %s FROM %I', granted.relation, granted.name), false) THEN
             PERFORM pgcapture.forget_rows(ARRAY[granted.ctid]);
@@ -65,28 +65,15 @@ BEGIN
 END
 $function$;
 
--- After a statement that can take a role's last privilege on a table: revokes our grants from such roles at once, because
--- they would make DROP ROLE fail.
-CREATE OR REPLACE FUNCTION pgcapture.forget_former_readers()
-RETURNS void LANGUAGE plpgsql AS $function$
-DECLARE
-    granted record;
-BEGIN
-    FOR granted IN WITH former AS MATERIALIZED (
-            SELECT rolname FROM pg_roles r WHERE rolname <> 'pg_database_owner'
-            AND rolname IN (SELECT name FROM pgcapture.ddl_state WHERE kind = 'reader')
-            AND NOT EXISTS (SELECT FROM pg_shdepend JOIN pg_class c ON c.oid = objid
-                WHERE refclassid = 'pg_authid'::regclass AND refobjid = r.oid AND classid = 'pg_class'::regclass
-                AND dbid = (SELECT oid FROM pg_database WHERE datname = current_database())
-                AND relkind IN ('r', 'p') AND relnamespace <> 'pgcapture'::regnamespace OFFSET 0))
-        SELECT s.ctid, name, relation FROM former JOIN pgcapture.ddl_state s ON kind = 'reader' AND name = rolname
-        JOIN pg_class c ON c.oid = relation
-    LOOP
-        IF pgcapture.run_own(format('REVOKE SELECT ON %s FROM %I', granted.relation, granted.name), false) THEN
-            PERFORM pgcapture.forget_rows(ARRAY[granted.ctid]);
-        END IF;
-    END LOOP;
-END
+-- Lists the roles with a grant on our tables, and whether they have a privilege on any other table.
+CREATE OR REPLACE FUNCTION pgcapture.readers(OUT reader name, OUT has_tables boolean)
+RETURNS SETOF record LANGUAGE sql STABLE AS $function$
+    SELECT rolname, EXISTS (SELECT FROM pg_shdepend JOIN pg_class c ON c.oid = objid
+        WHERE refclassid = 'pg_authid'::regclass AND refobjid = r.oid AND classid = 'pg_class'::regclass
+        AND dbid = (SELECT oid FROM pg_database WHERE datname = current_database())
+        AND relkind IN ('r', 'p') AND relnamespace <> 'pgcapture'::regnamespace OFFSET 0)
+    FROM pg_roles r WHERE rolname <> 'pg_database_owner' AND r.oid IN (
+        SELECT grantee FROM pg_class, aclexplode(relacl) WHERE oid = 'pgcapture.ddl_state'::regclass AND grantee <> relowner)
 $function$;
 
 -- Returns a publication that sends our rows and that the caller owns; NULL for any other.

@@ -28,6 +28,27 @@ RETURNS text LANGUAGE sql STABLE SET DateStyle = 'ISO, MDY' AS $function$
     ORDER BY oid DESC LIMIT 1
 $function$;
 
+-- In PostgreSQL 14 a detached partition can lose a foreign key to a partitioned table, which later versions keep. Returns
+-- the statement that drops such keys on a replica, or NULL if the partition has all keys of its parent.
+CREATE OR REPLACE FUNCTION pgcapture.lost_keys_correction(parent oid, child regclass)
+RETURNS text LANGUAGE sql STABLE STRICT SET quote_all_identifiers = off AS $function$
+    SELECT pgcapture.replica_block(format($block$
+        DECLARE
+            lost record;
+        BEGIN
+            FOR lost IN SELECT conrelid::regclass AS relation, conname FROM pg_constraint
+                WHERE conrelid = to_regclass(%L) AND conparentid = 0 AND pg_get_constraintdef(oid) = ANY (%L::text[])
+            LOOP
+                EXECUTE format('ALTER TABLE %%s DROP CONSTRAINT %%I', lost.relation, lost.conname);
+            END LOOP;
+        END$block$, child, array_agg(definition)))
+    FROM (
+        SELECT pg_get_constraintdef(k.oid) FROM pg_constraint k JOIN pg_class c ON c.oid = confrelid
+        WHERE conrelid = parent AND relkind = 'p'
+        EXCEPT SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE conrelid = child AND contype = 'f') lost (definition)
+    HAVING count(*) > 0
+$function$;
+
 -- Before PostgreSQL 18, DROP NOT NULL also removes the children's own constraints, and from 18 on it does not. Returns the
 -- statement that gives a replica of the other kind the source's result, parents first. NULL for a table without children.
 CREATE OR REPLACE FUNCTION pgcapture.not_null_correction()
@@ -222,8 +243,11 @@ BEGIN
     IF NOT FOUND THEN
         RETURN '{}';
     END IF;
-    IF tag = 'ALTER TABLE' AND words ~* '[[:<:]]detach[[:>:]].*(concurrently|finalize)[[:space:]]*$' THEN
+    IF tag = 'ALTER TABLE' AND words ~* '[[:<:]]detach[[:>:]]' THEN
         detached := pgcapture.detached_partition(words);
+        corrections := corrections || pgcapture.lost_keys_correction(target.oid, detached);
+    END IF;
+    IF tag = 'ALTER TABLE' AND words ~* '[[:<:]]detach[[:>:]].*(concurrently|finalize)[[:space:]]*$' THEN
         exact := pgcapture.detach_once(target.oid, detached);
         corrections := corrections || pgcapture.detach_correction(detached);
     ELSIF tag <> 'CREATE TABLE' AND target.relkind <> 'r' THEN

@@ -246,6 +246,7 @@ CREATE OR REPLACE FUNCTION pgcapture.check_files(ids oid[], reports boolean)
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     changed oid;
+    parents oid[];
 BEGIN
     FOR changed IN SELECT DISTINCT id FROM pgcapture.leaves(ids)
         JOIN pgcapture.ddl_state ON kind = 'file' AND relation = id WHERE value <> file
@@ -253,9 +254,14 @@ BEGIN
         IF reports THEN
             PERFORM pgcapture.report_stale(changed, ''::text);
             INSERT INTO pgcapture.ddl_state (kind, value) VALUES ('truncated', extract(epoch FROM clock_timestamp()));
+            parents := parents || (pgcapture.with_ancestors(changed))[2:];
         END IF;
         PERFORM pgcapture.forget_table('file', changed);
     END LOOP;
+    -- A TRUNCATE of the parent leaves out a partition whose concurrent detach has not finished, except on replicas.
+    IF parents IS NOT NULL THEN
+        PERFORM pgcapture.report_stale(inhrelid, ''::text) FROM pg_inherits WHERE inhdetachpending AND inhparent = ANY (parents);
+    END IF;
 END
 $function$;
 
@@ -456,7 +462,11 @@ BEGIN
         is_waiting := true;
         PERFORM pgcapture.await_granted_tables(words);
     ELSIF TG_TAG = 'DROP OWNED' THEN
-        PERFORM pgcapture.forget_readers(concat(stack, current_query()));
+        -- A role that is no superuser cannot revoke our grants with this statement.
+        words := lower(concat(stack, current_query()));
+        PERFORM pgcapture.forget_readers(ARRAY(SELECT reader FROM pgcapture.readers()
+            WHERE pg_has_role(current_setting('pgcapture.caller_role')::name, reader, 'USAGE')
+            AND (position(lower(reader) IN words) > 0 OR words ~ '(current|session)_(user|role)')));
     ELSIF TG_TAG IN ('ALTER PUBLICATION', 'DROP PUBLICATION') THEN
         -- The statement expects every captured table in the publication itself.
         PERFORM pgcapture.move_tables(oid, '2 s'::interval) FROM pg_publication
@@ -595,11 +605,11 @@ BEGIN
             PERFORM pgcapture.keep_writable(id);
         END LOOP;
     END IF;
-    -- Reading the state could make a serializable transaction fail.
+    -- These can take a role's last privilege on a table.
     IF (TG_TAG IN ('REVOKE', 'DROP TABLE', 'DROP SCHEMA') OR TG_TAG = 'ALTER TABLE' AND words ~* '[[:<:]]owner[[:>:]]')
-        AND TG_EVENT = 'ddl_command_end' AND current_setting('transaction_isolation') <> 'serializable'
+        AND TG_EVENT = 'ddl_command_end'
     THEN
-        PERFORM pgcapture.forget_former_readers();
+        PERFORM pgcapture.forget_readers(ARRAY(SELECT reader FROM pgcapture.readers() WHERE NOT has_tables));
     END IF;
 EXCEPTION WHEN OTHERS THEN
     PERFORM pgcapture.report_failure(TG_TAG, SQLERRM);

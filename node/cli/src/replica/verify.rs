@@ -34,7 +34,7 @@ pub struct VerifyArgs {
     #[arg(long, value_name = "N", default_value_t = 1,
         value_parser = clap::value_parser!(u32).range(1..=i64::from(PARALLEL_MAX)))]
     parallel: u32,
-    /// Time to wait for a lagging replica to reach the source's position.
+    /// Time to wait for a lagging replica to reach the source's position, and for a recopy to finish.
     #[arg(long, value_name = "TIME", default_value = "10m")]
     wait: Span,
 }

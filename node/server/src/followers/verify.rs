@@ -1,7 +1,10 @@
 //! Compares a logical replica with its source, on the node that writes the replica.
 
+use std::{collections::BTreeMap, time::Duration};
+
 use pgcapture_actors::{
     causes::with_causes,
+    log::gate::Gate,
     verify::{ReplicaContext, Verifier},
 };
 use pgcapture_engine::{
@@ -11,10 +14,13 @@ use pgcapture_engine::{
     lsn::Lsn,
     tables::coverage::TableSpec,
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, time::timeout};
 
-use super::{FollowerState, Followers, spec::patterns};
+use super::{FollowerState, Followers, spec::patterns, status::Running};
 use crate::sources::SourceError;
+
+/// How long a verification waits for the replica's worker to start.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Followers {
     /// Compares a replica with its source at one position. Dropping the future cancels the
@@ -53,8 +59,7 @@ impl Followers {
                 .next
                 .replace("replica show NAME", &format!("replica show {name}")),
         };
-        let gate = self.running.borrow().get(name).map(|it| it.gate.clone());
-        let Some(gate) = gate else {
+        let Some(gate) = self.current_gate(&follower).await else {
             let why = watched.stall_reason();
             let why = why.unwrap_or_else(|| format!("replica {name} is still starting"));
             return Err(rejected(&codes::POSITION_NOT_REACHED, why));
@@ -94,6 +99,21 @@ impl Followers {
         }
         Ok(found)
     }
+
+    /// Returns the gate of the replica's worker. Waits for a worker that a resume or a recopy has just replaced.
+    async fn current_gate(&self, follower: &Follower) -> Option<Gate> {
+        if follower.is_paused {
+            return None;
+        }
+        let current = |all: &BTreeMap<String, Running>| {
+            let running = all.get(&follower.name).filter(|it| it.matches(follower));
+            running.map(|it| it.gate.clone())
+        };
+        let mut running = self.running.subscribe();
+        let started = running.wait_for(|all| current(all).is_some());
+        let all = timeout(START_TIMEOUT, started).await.ok()?.ok()?;
+        current(&all)
+    }
 }
 
 struct Watched<'a> {
@@ -111,12 +131,12 @@ impl ReplicaContext for Watched<'_> {
     fn stall_reason(&self) -> Option<String> {
         let Follower { name, source, .. } = self.follower;
         let state = self.followers.state();
-        let is = |now, wanted| self.followers.status(now).state == wanted;
+        let is_halted = |now| self.followers.status(now).state == FollowerState::Halted;
         let why = match state.follower(name) {
             Err(_) => "was removed",
             Ok(now) if now.is_paused => "is paused",
-            Ok(now) if !now.is_copied || is(now, FollowerState::Copying) => "is being copied",
-            Ok(now) if is(now, FollowerState::Halted) => "has halted",
+            Ok(now) if !now.is_copied => "is being copied",
+            Ok(now) if is_halted(now) => "has halted",
             Ok(_) if state.source(source).is_ok_and(|it| it.paused) => "has a paused source",
             Ok(_) if !self.followers.running.borrow().contains_key(name) => {
                 "is not running on this node"
@@ -124,5 +144,11 @@ impl ReplicaContext for Watched<'_> {
             Ok(_) => return None,
         };
         Some(format!("replica {name} {why}"))
+    }
+
+    fn is_recopying(&self) -> bool {
+        let state = self.followers.state();
+        let now = state.follower(&self.follower.name);
+        now.is_ok_and(|now| self.followers.status(now).state == FollowerState::Copying)
     }
 }

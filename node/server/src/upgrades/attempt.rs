@@ -175,13 +175,6 @@ impl Run {
 
     async fn verify(&self, pair: &Pair) -> Result<(), SourceError> {
         let followers = &self.upgrades.followers;
-        // The replica's status may not yet show that a table copy has finished.
-        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        while followers.status(&pair.replica).state == FollowerState::Copying
-            && Instant::now() < deadline
-        {
-            sleep(COMPARISON_DELAY).await;
-        }
         let compared = followers.verify(&pair.replica.name, VerifyOptions::default());
         let compared = compared.await?;
         match compared.is_equal() {

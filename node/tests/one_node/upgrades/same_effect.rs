@@ -2,6 +2,7 @@
 //! A switchover fails if the two schemas differ.
 
 use pgcapture_harness::{Harness, Result, Server};
+use pgcapture_proto::admin::v1::SourceStatus;
 
 use super::{LONG_DOWNTIME, complete::servers};
 
@@ -131,9 +132,34 @@ async fn a_partition_whose_detach_was_interrupted_is_still_replicated() -> Resul
         .sql("UPDATE first SET v = 2; INSERT INTO first VALUES (2, 2)")
         .await?;
     new.until(rows, "(1,2) (2,2)").await?;
-    server.sql("TRUNCATE t; INSERT INTO first VALUES (3, 3); ALTER TABLE t ADD w int; CREATE INDEX ON t (w)").await?;
+    let finalize = "ALTER TABLE public.t DETACH PARTITION public.first FINALIZE;";
+    let warns = |status: &SourceStatus| {
+        let mut warnings = status.warnings.iter();
+        warnings.any(|it| it.code == "PGC-S85" && it.next == finalize)
+    };
+    harness.node.until_source("shop", "PGC-S85", warns).await?;
+
+    // The replica empties the partition too, and then copies it again.
     server
-        .sql("ALTER TABLE t DETACH PARTITION first FINALIZE")
+        .sql("TRUNCATE t; INSERT INTO first VALUES (3, 3)")
         .await?;
+    new.until(rows, "(1,2) (2,2) (3,3)").await?;
+    server
+        .sql("ALTER TABLE t ADD w int; CREATE INDEX ON t (w)")
+        .await?;
+    server.sql(finalize).await?;
+    harness.node.run("source show shop --until healthy").await?;
     assert_equal_after("cutover", &harness, &new, rows).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_detached_partition_has_the_same_foreign_keys_on_each_major() -> Result<()> {
+    let schema = "CREATE TABLE referenced (id int PRIMARY KEY) PARTITION BY RANGE (id); \
+         CREATE TABLE low PARTITION OF referenced FOR VALUES FROM (0) TO (10); CREATE TABLE plain (id int PRIMARY KEY); \
+         CREATE TABLE t (id int PRIMARY KEY, a int REFERENCES referenced, b int REFERENCES plain) PARTITION BY LIST (id); \
+         CREATE TABLE first PARTITION OF t FOR VALUES IN (1)";
+    let (harness, new) = upgrading(schema).await?;
+    let detach = "ALTER TABLE t DETACH PARTITION first";
+    harness.server.sql(detach).await?;
+    assert_equal_after("cutover", &harness, &new, CONSTRAINTS).await
 }
