@@ -10,10 +10,12 @@ mod status;
 
 use std::time::Duration;
 
+use bytes::BytesMut;
 use pgcapture_engine::{
     lsn::Lsn,
     slot::read_pace::{ReadPaceOptions, begins_narrow},
 };
+use postgres_protocol::message::frontend;
 use tokio_util::sync::CancellationToken;
 
 pub use self::{
@@ -47,6 +49,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time allowed for the server to end the stream on request. It first finishes decoding the current
 /// transaction, so stop between transactions.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// First version that sends a large message without copying it to its send buffer.
+const SENDS_WITHOUT_COPY_SINCE: u32 = 170_000;
+/// More than the walsender's buffer for one message of WAL.
+const PADDING_BYTES: usize = 264 << 10;
 
 #[derive(Clone, Debug)]
 pub struct ReplicationOptions {
@@ -143,8 +150,23 @@ impl Connection {
             pace: ReadPaceOptions::READINESS,
             ..ReplicationOptions::new(slot, "")
         };
+        if self.server_version() < SENDS_WITHOUT_COPY_SINCE {
+            self.send_padding().await?;
+        }
         self.start_stream(&format!("START_REPLICATION PHYSICAL {start}"), &options)
             .await
+    }
+
+    /// Sends a large `CopyData` message, which an idle server discards. glibc then takes the walsender's two buffers
+    /// from the heap, instead of mapping both at the start of a page. With that alignment, the copy between them is ten
+    /// times slower on recent AMD processors.
+    async fn send_padding(&self) -> Result<(), PgError> {
+        let mut message = BytesMut::new();
+        let padding = vec![0; PADDING_BYTES];
+        frontend::CopyData::new(padding.as_slice())
+            .map_err(PgError::Io)?
+            .write(&mut message);
+        self.wire.send(&message).await
     }
 
     async fn start_stream(
