@@ -16,6 +16,8 @@ fn main() -> anyhow::Result<ExitCode> {
     debug_assert!(installed.is_ok(), "no TLS provider should be installed yet");
     let cli = Cli::parse_or_exit();
     if cli.command.runs_node() {
+        // A node with a small memory limit lowers this.
+        pgcapture_heap::limit_retained_blocks(pgcapture_heap::RETAINED_BLOCK_BYTES_MAX);
         return cli::block_on_node(cli::run(cli));
     }
     let runtime = tokio::runtime::Builder::new_current_thread()

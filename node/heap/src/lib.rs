@@ -20,20 +20,23 @@ pub fn trim() {
     malloc_trim(0);
 }
 
-/// Makes the allocator return a freed block of `bytes` or more to the operating system at once.
+/// The largest size that [`limit_retained_blocks`] accepts.
+pub const RETAINED_BLOCK_BYTES_MAX: usize = 16 << 20;
+
+/// Makes the allocator return a freed block of `bytes` or more to the operating system at once, and keep up to twice
+/// that size at the top of each thread's heap, where [`trim`] does not reach. Does nothing with another C library.
 ///
-/// By default glibc keeps blocks of up to 32 MiB for reuse, and up to 64 MiB at the top of each
-/// thread's heap, where [`trim`] does not reach. Does nothing if `bytes` is above that default, or
-/// with another C library.
+/// By default glibc derives both limits from the largest block that was freed so far. They can then be as high as 32 and
+/// 64 MiB, or so low that most batches of rows cause page faults.
 pub fn limit_retained_blocks(bytes: usize) {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
         const M_TRIM_THRESHOLD: std::ffi::c_int = -1;
         const M_MMAP_THRESHOLD: std::ffi::c_int = -3;
         // Buffers for ordinary rows must stay below the threshold, or each would cause page faults.
-        let bytes = std::ffi::c_int::try_from(bytes.max(2 << 20));
-        if let Ok(bytes @ ..0x200_0000) = bytes {
-            // These calls fail only for values outside the range above.
+        if let Ok(bytes) = std::ffi::c_int::try_from(bytes.clamp(2 << 20, RETAINED_BLOCK_BYTES_MAX))
+        {
+            // These calls fail only for values outside that range.
             mallopt(M_MMAP_THRESHOLD, bytes);
             mallopt(M_TRIM_THRESHOLD, 2 * bytes);
         }

@@ -105,12 +105,15 @@ pub fn write_decimal(
     };
     let weight = i32::from(weight);
     let (mut zeros, mut is_empty) = (0, true);
-    for byte in (0..=weight).flat_map(decimals) {
-        if is_empty && byte == b'0' && zeros < zeros_max {
-            zeros += 1;
-        } else {
-            is_empty = false;
-            push(byte);
+    // Nested loops are faster than `flat_map` here.
+    for at in 0..=weight {
+        for byte in decimals(at) {
+            if is_empty && byte == b'0' && zeros < zeros_max {
+                zeros += 1;
+            } else {
+                is_empty = false;
+                push(byte);
+            }
         }
     }
     if is_empty {
