@@ -169,6 +169,7 @@ const DEPENDENCY_RULES: [DependencyRule; 22] = [
             "pgcapture-commit",
             "pgcapture-devtools",
             "pgcapture-engine",
+            "pgcapture-heap",
             "pgcapture-server",
             "pgcapture-config",
         ],
