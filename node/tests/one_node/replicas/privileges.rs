@@ -136,6 +136,9 @@ async fn every_path_runs_code_as(pair: &Pair, options: &str, owner: &str) -> Res
     // it.
     let check = async |step: &str, from: usize| -> Result<usize> {
         assert_eq!(runs(replica, from), expected, "{step}");
+        // Reading a table as its owner creates a temporary function on the source, and the event
+        // trigger `audit` records that in a row that the step does not wait for.
+        pair.until_applied().await?;
         assert_eq!(pair.row_differences().await?, [""; 0], "{step}");
         Ok(replica.log().len())
     };
