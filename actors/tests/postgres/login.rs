@@ -80,6 +80,24 @@ async fn log_in(server: &Server, more: &str) -> Result<String, PgError> {
 }
 
 #[tokio::test]
+async fn a_dropped_connection_is_neither_counted_as_abandoned_nor_logged() {
+    let server = server_with_tls().await;
+    let mut sql = connect(&server.unix_config("postgres")).await;
+    sql.run("CREATE DATABASE closing").await;
+    let log_start = server.log().len();
+    for more in ["sslmode=require", "sslmode=disable user=plain"] {
+        let more = format!("dbname=closing {more}");
+        log_in(&server, &more).await.unwrap();
+    }
+    let open = "SELECT count(*) FROM pg_stat_activity WHERE datname = 'closing'";
+    sql.until(open, "0").await;
+    let ended = "SELECT sessions || ' ' || sessions_abandoned FROM pg_stat_database WHERE datname = 'closing'";
+    sql.until(ended, "2 0").await;
+    let log = &server.log()[log_start..];
+    assert!(!log.contains("could not receive data"), "{log}");
+}
+
+#[tokio::test]
 async fn certificates_created_as_in_the_postgres_manual_are_accepted_and_verified() {
     let mut server = server_with_tls().await;
     for (presented, root, is_trusted) in [

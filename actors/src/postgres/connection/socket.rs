@@ -112,6 +112,11 @@ impl Socket {
         self.writable = None;
     }
 
+    /// Returns a writer that fails instead of waiting, and needs no runtime.
+    pub(super) fn writer(&self) -> impl Write + '_ {
+        &self.io
+    }
+
     /// Shuts the connection down immediately, even if the socket has other holders.
     pub(super) fn shutdown(&self) {
         if let Err(error) = self.io.shutdown(std::net::Shutdown::Both) {

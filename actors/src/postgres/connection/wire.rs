@@ -121,7 +121,10 @@ impl Wire {
                     }
                 }
                 Message::BackendKeyData(body) => session.backend_pid = body.process_id(),
-                Message::ReadyForQuery(_) => return Ok(session),
+                Message::ReadyForQuery(_) => {
+                    self.transport.mark_logged_in();
+                    return Ok(session);
+                }
                 Message::ErrorResponse(body) => return Err(server_error(&body)),
                 Message::NoticeResponse(_) => {}
                 _ => return Err(malformed("startup message")),
