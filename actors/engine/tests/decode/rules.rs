@@ -418,10 +418,8 @@ fn the_error_for_an_oversized_row_names_its_table() {
     let error = decoder.decode(&wide).unwrap_err();
     assert!(error.is_permanent());
     let rendered = error.to_string();
-    assert!(
-        rendered.contains("PGC-S41") && rendered.contains("shop.orders"),
-        "{rendered}"
-    );
+    assert!(rendered.contains("shop.orders"), "{rendered}");
+    assert_eq!(error.error_code().code, "PGC-S41");
     let batch = decoder.take().unwrap();
     assert_eq!(batch.entry_count, 2, "what came before can be taken");
     let large = server::logical(true, 99, "p", &[0; 101]);

@@ -246,7 +246,7 @@ impl Worker {
         let _sequences = spawn(TaskKind::Followers, name, sequences);
         let mut applier = Applier::start(options);
         let mut status = applier.status();
-        let mut tracker = StatusTracker::new(&self.follower.name);
+        let mut tracker = StatusTracker::new(&self.follower);
         let (mut committed, mut has_halted, mut state) = (None, false, ApplyState::default());
         loop {
             let ended = tokio::select! {
@@ -295,6 +295,7 @@ impl Worker {
 /// Converts the applier's status into the replica status and metrics.
 struct StatusTracker {
     replica: String,
+    source: String,
     /// When the replica was last caught up.
     caught_up_at: PgTime,
     lag: Gauge,
@@ -304,10 +305,11 @@ struct StatusTracker {
 }
 
 impl StatusTracker {
-    fn new(name: &str) -> Self {
-        let replica = || vec![metrics::Label::new("replica", name.to_owned())];
+    fn new(follower: &Follower) -> Self {
+        let replica = || vec![metrics::Label::new("replica", follower.name.clone())];
         Self {
-            replica: name.to_owned(),
+            replica: follower.name.clone(),
+            source: follower.source.clone(),
             caught_up_at: PgTime(0),
             lag: gauge!("pgcapture_replica_lag_seconds", replica()),
             changes: counter!("pgcapture_replica_applied_changes_total", replica()),
@@ -363,11 +365,11 @@ impl StatusTracker {
         if state != ApplyState::Halted {
             return diagnostic;
         }
-        let name = &self.replica;
+        let (name, source) = (&self.replica, &self.source);
         if LOST_CHANGES.iter().any(|it| it.code == diagnostic.code) {
             let next = format!(
                 "{}. To remove the replica: pgcapture replica rm {name} --yes. To add it with an empty \
-                 database: pgcapture replica add {name} --source SOURCE --follow --url URL",
+                 database: pgcapture replica add {name} --source {source} --follow --url URL",
                 diagnostic.next
             );
             return Diagnostic { next, ..diagnostic };

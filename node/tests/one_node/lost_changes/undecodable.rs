@@ -95,9 +95,8 @@ async fn a_replica_releases_the_locks_of_a_transaction_that_stays_incomplete() -
     assert_eq!(copy.value(count).await?, "0");
     harness.node.run(ACCEPT).await?;
     let is_at_gap = |it: &Value| it["trouble"]["code"] == "PGC-A04";
-    harness
-        .node
-        .until("replica show r", is_at_gap)
-        .await
-        .map(drop)
+    let status = harness.node.until("replica show r", is_at_gap).await?;
+    let advice = status["trouble"]["next"].to_string();
+    assert!(advice.contains("replica add r --source shop "), "{advice}");
+    Ok(())
 }

@@ -15,24 +15,24 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes are not a valid pgoutput message.
-    #[error("{}: malformed pgoutput message at {lsn}", source::PGOUTPUT_VIOLATION.code)]
+    #[error("malformed pgoutput message at {lsn}")]
     Malformed { lsn: Lsn, source: ParseError },
     /// A message that must be inside a transaction arrived outside one.
-    #[error("{}: received {what} outside a transaction at {lsn}", source::PGOUTPUT_VIOLATION.code)]
+    #[error("received {what} outside a transaction at {lsn}")]
     OutsideTransaction {
         lsn: Lsn,
         /// The kind of message.
         what: &'static str,
     },
     /// A message that must be outside a transaction arrived inside one.
-    #[error("{}: received {what} inside transaction {lsn}", source::PGOUTPUT_VIOLATION.code)]
+    #[error("received {what} inside transaction {lsn}")]
     InsideTransaction {
         lsn: Lsn,
         /// The kind of message.
         what: &'static str,
     },
     /// A transaction began before the previous one ended.
-    #[error("{}: transaction {lsn} begins inside open transaction {open}", source::PGOUTPUT_VIOLATION.code)]
+    #[error("transaction {lsn} begins inside open transaction {open}")]
     BeginInsideTransaction {
         /// The new transaction.
         lsn: Lsn,
@@ -40,7 +40,7 @@ pub enum DecodeError {
         open: Lsn,
     },
     /// A Commit's LSN does not match its Begin.
-    #[error("{}: transaction {lsn} ends with the commit of transaction {found}", source::PGOUTPUT_VIOLATION.code)]
+    #[error("transaction {lsn} ends with the commit of transaction {found}")]
     CommitMismatch {
         /// The open transaction.
         lsn: Lsn,
@@ -48,16 +48,16 @@ pub enum DecodeError {
         found: Lsn,
     },
     /// Transactions arrived out of commit order on one connection.
-    #[error("{}: transaction {lsn} arrived out of order, after {previous}", source::PGOUTPUT_VIOLATION.code)]
+    #[error("transaction {lsn} arrived out of order, after {previous}")]
     CommitOrder { lsn: Lsn, previous: Lsn },
     /// A row refers to a relation that was never described.
-    #[error("{}: relation {id} in transaction {lsn} was not described by a Relation message", source::PGOUTPUT_VIOLATION.code)]
+    #[error("relation {id} in transaction {lsn} was not described by a Relation message")]
     UnknownRelation { lsn: Lsn, id: u32 },
     /// The server described too many relations.
-    #[error("{}: too many relations at {lsn}", source::TOO_MANY_RELATIONS.code)]
+    #[error("too many relations at {lsn}")]
     TooManyRelations { lsn: Lsn, source: TooManyRelations },
     /// A row does not match its relation or cannot be represented in the consumer protocol.
-    #[error("{}: a row of {schema}.{table} in transaction {lsn} cannot be encoded", source::PGOUTPUT_VIOLATION.code)]
+    #[error("a row of {schema}.{table} in transaction {lsn} cannot be encoded")]
     Row {
         lsn: Lsn,
         schema: String,
@@ -65,8 +65,7 @@ pub enum DecodeError {
         source: RowError,
     },
     #[error(
-        "{}: a row of {schema}.{table} in transaction {lsn} is {bytes} bytes, more than the limit of {limit}",
-        source::ROW_TOO_LARGE.code
+        "a row of {schema}.{table} in transaction {lsn} is {bytes} bytes, more than the limit of {limit}"
     )]
     RowTooLarge {
         lsn: Lsn,
@@ -77,8 +76,7 @@ pub enum DecodeError {
         limit: usize,
     },
     #[error(
-        "{}: a logical message \"{prefix}\" at {lsn} is {bytes} bytes, more than the limit of {limit}",
-        source::ROW_TOO_LARGE.code
+        "a logical message \"{prefix}\" at {lsn} is {bytes} bytes, more than the limit of {limit}"
     )]
     MessageTooLarge {
         lsn: Lsn,
@@ -87,13 +85,10 @@ pub enum DecodeError {
         limit: usize,
     },
     /// The server sent a transaction at an LSN where the change log recorded none.
-    #[error(
-        "{}: the server sent a transaction at {lsn}, where the change log recorded none",
-        source::HISTORY_DIVERGED.code
-    )]
+    #[error("the server sent a transaction at {lsn}, where the change log recorded none")]
     OtherHistory { lsn: Lsn },
     /// A transaction has more changes than a checkpoint can count.
-    #[error("{}: transaction {lsn} has more than 4294967294 changes", source::TOO_MANY_CHANGES.code)]
+    #[error("transaction {lsn} has more than 4294967294 changes")]
     TooManyChanges { lsn: Lsn },
 }
 
