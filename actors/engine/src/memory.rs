@@ -31,8 +31,9 @@ const CAPTURE_STALL: Duration = Duration::from_secs(20);
 /// The default of `limits.max_row` if memory allows it, and the largest row that the WAL reader decodes.
 const ROW_BYTES_DEFAULT: usize = 64 << 20;
 
-/// The default of `limits.max_row` for limits from 128 MiB to 256 MiB.
-const ROW_BYTES_SMALL_NODE: usize = 16 << 20;
+/// The limit holds only if it is this many times as large as the largest row. Sources, sinks, replicas and dumps may each
+/// hold several copies of a row at the same time.
+pub const ROWS_PER_LIMIT: usize = 16;
 
 /// Smaller buffers would save little memory, and cost many system calls.
 const CAPTURE_BUFFER_BYTES_MIN: usize = 256 << 10;
@@ -92,14 +93,10 @@ impl MemoryLimit {
         Self((available / 4 * 3).max(Self::MIN.0))
     }
 
-    /// The default of `limits.max_row`. Sources, sinks, replicas and dumps may each hold several copies of a
-    /// row at the same time. A small node is unlikely to run all of them, so it accepts up to an eighth.
+    /// The default of `limits.max_row`.
     #[must_use]
     pub fn row_default(self) -> usize {
-        (self.0 / 16).clamp(
-            self.large_rows().min(ROW_BYTES_SMALL_NODE),
-            ROW_BYTES_DEFAULT,
-        )
+        (self.0 / ROWS_PER_LIMIT).min(ROW_BYTES_DEFAULT)
     }
 
     /// Bytes in the receive buffer of a source, if the node reads `sources` of them. A larger message
@@ -346,7 +343,7 @@ mod tests {
             [(10 * MIB, 20 * MIB), (2 * MIB, 4 * MIB), (MIB / 4, MIB / 4)]
         );
         let rows = [64, 128, 256, 512, 4_096].map(|mib| MemoryLimit(mib * MIB).row_default() / MIB);
-        assert_eq!(rows, [8, 16, 16, 32, 64]);
+        assert_eq!(rows, [4, 8, 16, 32, 64]);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use super::{
     finding::{Finding, or_passed},
     server::CLOCK_SKEW_MAX,
 };
-use crate::{codes, units::human_bytes};
+use crate::{codes, memory::ROWS_PER_LIMIT, units::human_bytes};
 
 /// File systems that are unfit for a change log, by their `statfs` type.
 const UNFIT_FILE_SYSTEMS: [(u32, &str); 6] = [
@@ -68,6 +68,8 @@ pub struct Limits {
     pub sessions: u32,
     /// `limits.memory`, and the cgroup's limit or else the machine's memory.
     pub memory: Option<(u64, u64)>,
+    /// `limits.max_row`.
+    pub row_bytes_max: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -201,6 +203,7 @@ fn limits(limits: Limits) -> Vec<Finding> {
         open_files,
         sessions,
         memory,
+        row_bytes_max,
     } = limits;
     let needed = 2 * u64::from(sessions);
     let mut evidence = format!("the process may open {open_files} files for {sessions} sessions");
@@ -214,6 +217,7 @@ fn limits(limits: Limits) -> Vec<Finding> {
     let unknown = memory
         .is_none()
         .then(|| Finding::not_run("the available memory is unknown"));
+    let rows = memory.and_then(|(own, _)| oversized_rows(own, row_bytes_max));
     let memory = memory.and_then(|(own, available)| {
         let [own_text, available_text] = [own, available].map(human_bytes);
         let text = format!("limits.memory is {own_text} of {available_text} available");
@@ -225,7 +229,20 @@ fn limits(limits: Limits) -> Vec<Finding> {
             .next("give the node 1.3 times limits.memory, or lower limits.memory")
         })
     });
-    or_passed([files, memory, unknown], evidence)
+    or_passed([files, memory, rows, unknown], evidence)
+}
+
+fn oversized_rows(memory: u64, row_bytes_max: u64) -> Option<Finding> {
+    let needed = row_bytes_max.saturating_mul(ROWS_PER_LIMIT as u64);
+    (needed > memory).then(|| {
+        let [row, memory, needed] = [row_bytes_max, memory, needed].map(human_bytes);
+        Finding::warning(format!(
+            "limits.max_row is {row}, so large rows can make the node exceed limits.memory ({memory})"
+        ))
+        .next(format!(
+            "raise limits.memory to {needed}, or remove limits.max_row"
+        ))
+    })
 }
 
 fn certificates(tls: &Tls) -> Vec<Finding> {

@@ -180,6 +180,7 @@ fn each_fault_of_a_node_is_reported() {
             open_files: 19,
             sessions: 10,
             memory: Some((100, 129)),
+            row_bytes_max: 7,
         },
         tls: node::Tls::On(node::Certificates {
             expiries: vec![node::Expiry {
@@ -193,7 +194,7 @@ fn each_fault_of_a_node_is_reported() {
     let (all, warning, error) = (node::judge(&facts), Status::Warning, Status::Error);
     assert_eq!(statuses(&all, "D36"), [warning, warning]);
     assert_eq!(statuses(&all, "D37"), [warning, warning, Status::NotRun]);
-    assert_eq!(statuses(&all, "D38"), [warning, warning]);
+    assert_eq!(statuses(&all, "D38"), [warning, warning, warning]);
     assert_eq!(statuses(&all, "D39"), [warning, error, error]);
 }
 

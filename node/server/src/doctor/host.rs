@@ -32,6 +32,7 @@ pub(crate) fn node_facts(config: &Config, peers: Vec<Peer>, address: Option<&str
             open_files: process::open_files_max(),
             sessions: config.limits.sessions,
             memory: process::available_memory().map(|available| (memory, available)),
+            row_bytes_max: config.limits.max_row.0,
         },
         tls: tls(config, address).unwrap_or_else(|error| Tls::Unusable(format!("{error:#}"))),
     }

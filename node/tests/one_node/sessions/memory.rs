@@ -56,6 +56,11 @@ fn limits() -> String {
     format!("[limits]\nmemory = \"{}MiB\"", limit_mib())
 }
 
+/// Allows larger rows than the default does.
+fn limits_with_rows_of(mib: u64) -> String {
+    format!("{}\nmax_row = \"{mib}MiB\"", limits())
+}
+
 fn limited() -> NodeSetup {
     Node::setup(PROGRAM).config(&limits())
 }

@@ -6,8 +6,8 @@ use pgcapture_harness::{Capture, Cluster, Harness, Node, Result, Server, Session
 use serde_json::Value;
 
 use super::{
-    assert_within_limit, backlog, insert, limited, limits, metric, narrow_channel, open,
-    read_until, run_each, sized,
+    assert_within_limit, backlog, insert, limited, limits_with_rows_of, metric, narrow_channel,
+    open, read_until, run_each, sized,
 };
 use crate::{
     PROGRAM, T,
@@ -68,7 +68,7 @@ async fn logical_replicas_take_turns_at_large_rows_while_most_are_locked() -> Re
 #[tokio::test(flavor = "multi_thread")]
 async fn dumps_take_turns_at_very_large_rows() -> Result<()> {
     let (consumers, rows, row_bytes) = sized((2, 4, 10_000_000), (6, 6, 32_000_000));
-    let node = Node::setup(PROGRAM).config(&format!("{}\nmax_row = \"32MiB\"", limits()));
+    let node = Node::setup(PROGRAM).config(&limits_with_rows_of(32));
     let harness = Harness::bare(Server::setup(), node).await?;
     let fill = format!("INSERT INTO t SELECT generate_series(1, {rows}), repeat('x', {row_bytes})");
     harness.captures(&format!("{T}; {fill}"), "").await?;
@@ -138,7 +138,8 @@ async fn readers_of_a_missing_range_wait_for_memory() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; docs/memory.md has the command"]
 async fn a_node_that_forwards_stalled_sessions_holds_little_of_their_rows() -> Result<()> {
-    let (consumers, (ids, row_bytes)) = (sized(40, 400), backlog());
+    let (consumers, row_bytes) = sized((40, 8_000_000), (400, 10_000_000));
+    let (ids, _) = backlog();
     let (cluster, owner) = captured_cluster("").await?;
     let (owner, other) = (cluster.node(owner), cluster.node((owner + 1) % 3));
     let starts = insert(&cluster.server, owner, &ids, row_bytes).await?;

@@ -9,7 +9,7 @@ use pgcapture_harness::{
     },
 };
 
-use super::{assert_within_limit, backlog, insert, limits, run_each, sized};
+use super::{assert_within_limit, backlog, insert, limits_with_rows_of, run_each, sized};
 use crate::{
     T,
     support::sinks::{JSON, SinkFixture},
@@ -46,7 +46,7 @@ async fn take_turns(it: &SinkFixture, options: &str) -> Result<()> {
 }
 
 async fn fixture() -> Result<SinkFixture> {
-    SinkFixture::configured(T, &limits()).await
+    SinkFixture::configured(T, &limits_with_rows_of(16)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

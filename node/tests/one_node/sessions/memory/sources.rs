@@ -60,7 +60,7 @@ async fn wal_readers_share_the_memory_for_open_transactions() -> Result<()> {
 async fn a_row_that_cannot_fit_halts_its_source_until_the_limit_is_raised() -> Result<()> {
     let mut harness = captured_by(limited()).await?;
     harness.node.run("source set shop --reader log").await?;
-    let bytes = (16 << 20) + 1;
+    let bytes = (limit_mib() << 20) / 16 + 1;
     harness
         .server
         .sql(&format!("INSERT INTO t VALUES (1, repeat('x', {bytes}))"))
