@@ -102,7 +102,7 @@ impl SlotReader {
         }
         self.check_source(&mut control).await?;
         let source = self.spec.source.clone();
-        info!(source, reason, "the slot decodes");
+        info!(source, reason, "switching to the slot reader");
         counter!("pgcapture_reader_handovers_total", "source" => source, "reason" => why.as_str())
             .increment(1);
         // Update the reader before the count, so that an observer of the new count never sees the
@@ -181,7 +181,7 @@ impl SlotReader {
         };
         let keeper = Some(spawn(TaskKind::StatusUpdates, &spec.source, keeper.run()));
         self.decoder.deliver(NewStream);
-        info!(source = spec.source, %start, "reading the write-ahead log itself");
+        info!(source = spec.source, %start, "switching to the WAL reader");
         self.set_reader_status(true, self.wal_reason());
         Ok(WalSession {
             stream,
