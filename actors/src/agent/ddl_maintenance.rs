@@ -7,22 +7,26 @@ use super::{host::CaptureSpec, parts::PipelineParts, status::Diagnostic, warning
 use crate::postgres::{
     Connection, PgError,
     catalog::pglogical::selection_of_slot,
-    ddl::{ddl_capture, empty_spares, maintain_ddl_capture, set_patterns_sql, update_ddl_capture},
+    ddl::{
+        DdlCapture, ddl_capture, empty_spares, maintain_ddl_capture, set_patterns_sql,
+        update_ddl_capture,
+    },
 };
 
 /// SQLSTATEs that are worth a retry: lock timeout, deadlock, and a concurrent update by another
 /// agent.
 const TRANSIENT: [&str; 3] = ["55P03", "40P01", "XX000"];
 
-/// Returns `false` if work remains for the next call.
+/// Returns `false` if work remains for the next call. Refreshes `ddl` if the triggers were updated.
 pub(super) async fn run(
     parts: &PipelineParts,
     connection: &mut Connection,
     wanted: &CaptureSpec,
+    ddl: &mut DdlCapture,
 ) -> Result<bool, PgError> {
-    let done = match update(parts, connection).await {
-        Ok(true) => configure_triggers(parts, connection, wanted).await,
-        Ok(false) => Ok(true),
+    let done = match update(parts, connection, ddl).await {
+        Ok(()) if ddl.is_current() => configure_triggers(parts, connection, wanted).await,
+        Ok(()) => Ok(true),
         Err(error) => Err(error),
     };
     match done {
@@ -36,15 +40,20 @@ pub(super) async fn run(
     }
 }
 
-/// Updates outdated event triggers. Returns whether the source has current event triggers
-/// afterwards.
-async fn update(parts: &PipelineParts, connection: &mut Connection) -> Result<bool, PgError> {
+/// Updates outdated event triggers.
+async fn update(
+    parts: &PipelineParts,
+    connection: &mut Connection,
+    ddl: &mut DdlCapture,
+) -> Result<(), PgError> {
     let source = parts.spec.source.as_str();
-    let found = ddl_capture(connection, &parts.spec.publication).await?;
     let mut warning = None;
-    if found.is_outdated {
+    if ddl.is_outdated {
         match update_ddl_capture(connection).await {
-            Ok(()) => info!(source, "updated the event triggers that record DDL"),
+            Ok(()) => {
+                info!(source, "updated the event triggers that record DDL");
+                *ddl = ddl_capture(connection, &parts.spec.publication).await?;
+            }
             Err(PgError::Server(error)) if !TRANSIENT.contains(&error.sqlstate.as_str()) => {
                 warning = Some(Diagnostic {
                     code: DDL_OUTDATED.code,
@@ -56,8 +65,7 @@ async fn update(parts: &PipelineParts, connection: &mut Connection) -> Result<bo
         }
     }
     warnings::update(parts, &[DDL_OUTDATED.code], Vec::from_iter(warning));
-    let now = ddl_capture(connection, &parts.spec.publication).await?;
-    Ok(now.is_current())
+    Ok(())
 }
 
 /// Returns `false` if a spare publication still has tables.

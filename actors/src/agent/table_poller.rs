@@ -37,7 +37,7 @@ use super::{
 };
 use crate::postgres::{
     Config, Connection, PgError, Replication, catalog,
-    ddl::{DdlRecorder, ddl_capture, report_stale_sql, waiting_tables},
+    ddl::{DdlCapture, DdlRecorder, ddl_capture, report_stale_sql, waiting_tables},
 };
 
 /// Timeout of one comparison, including the tables that it adds. Other agents are waiting for their
@@ -131,13 +131,15 @@ impl TablePoller {
     /// Runs one comparison. Returns `false` if work remains for a later one.
     async fn compare(&self, wanted: &CaptureSpec) -> Result<bool, PgError> {
         let mut connection = Connection::connect(&self.config, Replication::Off).await?;
-        let is_ddl_maintained = ddl_maintenance::run(&self.parts, &mut connection, wanted).await?;
-        let Some((coverage, mut outcome)) = self.find(&mut connection, wanted).await? else {
+        let mut ddl = ddl_capture(&mut connection, &self.parts.spec.publication).await?;
+        let is_ddl_maintained =
+            ddl_maintenance::run(&self.parts, &mut connection, wanted, &mut ddl).await?;
+        let Some((coverage, mut outcome)) = self.find(&mut connection, wanted, ddl).await? else {
             return Ok(true);
         };
         if outcome.add.is_empty() {
             let is_mirrored = self.mirror(&mut connection).await?;
-            self.report(&mut connection, wanted, &coverage, &outcome)
+            self.report(&mut connection, wanted, ddl, &coverage, &outcome)
                 .await?;
             return Ok(is_mirrored && is_ddl_maintained);
         }
@@ -147,10 +149,10 @@ impl TablePoller {
         }
         let is_mirrored = self.mirror(&mut connection).await?;
         // Read the state again to report the added tables and those that could not be added.
-        let Some((coverage, outcome)) = self.find(&mut connection, wanted).await? else {
+        let Some((coverage, outcome)) = self.find(&mut connection, wanted, ddl).await? else {
             return Ok(true);
         };
-        self.report(&mut connection, wanted, &coverage, &outcome)
+        self.report(&mut connection, wanted, ddl, &coverage, &outcome)
             .await?;
         Ok(outcome.add.is_empty() && is_mirrored && is_ddl_maintained)
     }
@@ -182,6 +184,7 @@ impl TablePoller {
         &self,
         connection: &mut Connection,
         wanted: &CaptureSpec,
+        ddl: DdlCapture,
     ) -> Result<Option<(Coverage, Outcome)>, PgError> {
         let name = &self.parts.spec.publication;
         // The slot watch handles a missing publication.
@@ -190,7 +193,7 @@ impl TablePoller {
         };
         let filtered = catalog::filtered_tables(connection, name).await?;
         let filtered: BTreeSet<u32> = filtered.into_iter().collect();
-        let waiting = match ddl_capture(connection, name).await?.is_current() {
+        let waiting = match ddl.is_current() {
             true => waiting_tables(connection, name).await?,
             false => Vec::new(),
         };
@@ -284,10 +287,10 @@ impl TablePoller {
         &self,
         connection: &mut Connection,
         wanted: &CaptureSpec,
+        ddl: DdlCapture,
         coverage: &Coverage,
         outcome: &Outcome,
     ) -> Result<(), PgError> {
-        let ddl = ddl_capture(connection, &self.parts.spec.publication).await?;
         let captured = coverage.captured.iter().map(|it| &it.table);
         let captured: BTreeSet<_> = captured.chain(&coverage.unrequested).collect();
         let left_out = outcome.missing.iter().map(|missing| TableLeftOut {

@@ -46,10 +46,12 @@ use super::{
     spec::Durability,
 };
 use crate::{
-    clock, failpoint,
+    clock,
+    decoder::slot_reader::PreparedWalsender,
+    failpoint,
     log::{LogError, Start, Tail},
     postgres::{
-        Config, Connection, PgError, Replication,
+        Config, Connection, PgError,
         catalog::{self, SlotState, SourceProbe, Standbys},
         history::commits_between,
         wal::finish_replacement,
@@ -92,9 +94,7 @@ pub(super) struct TakenSlot {
     pub(super) standbys: Standbys,
     /// Whether the source has never been captured before.
     pub(super) is_new: bool,
-    /// A replication connection, opened in advance for the first stream. If it is `None`, the
-    /// reader connects when it needs one and reports any error then.
-    pub(super) walsender: Option<Connection>,
+    pub(super) walsender: Option<PreparedWalsender>,
 }
 
 /// The state of a takeover in progress.
@@ -191,7 +191,7 @@ impl TakeOver<'_> {
         };
         // Connect only after the ownership checks, so that only one of two competing agents opens a
         // walsender and another client's walsender is never disturbed.
-        let walsender = Connection::connect(self.config, Replication::Database);
+        let walsender = PreparedWalsender::open(self.config, &probe, &spec.publication);
         let (start_lsns, walsender) = tokio::join!(self.begin(found), walsender);
         let (resume_lsn, confirmed_lsn) = start_lsns?;
         // Commit the publication only after any gap for a replaced publication is handled.
@@ -214,12 +214,12 @@ impl TakeOver<'_> {
             plugin: probe.slot.and_then(|slot| slot.known_plugin()),
             standbys: probe.standbys,
             is_new,
-            walsender: walsender.ok(),
+            walsender,
         })
     }
 
     /// Probes the source in one request and frees the slot. If another session held the slot, reads
-    /// the slot's state again, because it may have advanced until it was released.
+    /// the slot's state again, because that session may have advanced it or begun to replace it.
     async fn probe(&mut self) -> Result<SourceProbe, AgentError> {
         let spec = &self.parts.spec;
         let connection = &mut self.connection;
@@ -230,10 +230,9 @@ impl TakeOver<'_> {
         let name = &self.parts.name;
         let connection = &mut self.connection;
         let was_held = free_slot::free_from(connection, name, slot, holders).await?;
-        let was_replaced = finish_replacement(self.config, connection, slot).await?;
-        // The probe may also have seen the middle of a replacement whose session has ended since.
         let position = probe.slot.as_ref().and_then(|it| it.confirmed_flush_lsn);
-        if was_held || was_replaced || position.is_none() {
+        if was_held || probe.has_stand_in || position.is_none() {
+            finish_replacement(self.config, connection, slot).await?;
             probe.slot = catalog::slot(connection, slot).await?;
         }
         self.log_step("no other session holds the slot");

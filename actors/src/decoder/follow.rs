@@ -184,7 +184,7 @@ impl SlotReader {
         let start = first.unwrap_or_else(|| self.decoder.resume_lsn());
         self.started_at = start;
         let spec = &self.spec;
-        let options = ReplicationOptions {
+        let mut options = ReplicationOptions {
             start: self.history.lsn(start),
             backlog: self.read_position().backlog,
             binary: self.form.is_binary,
@@ -195,7 +195,12 @@ impl SlotReader {
         };
         let mut attempts = 0;
         loop {
-            let mut connection = match self.walsender.take() {
+            let prepared = self.walsender.take();
+            let (prepared, names) = prepared
+                .map(|it| (it.connection, it.publication_names))
+                .unzip();
+            options.publication_names = names;
+            let mut connection = match prepared {
                 Some(connection) => connection,
                 None => Connection::connect(&self.config, Replication::Database).await?,
             };

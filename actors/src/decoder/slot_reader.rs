@@ -50,7 +50,11 @@ use crate::{
     },
     log::Tail,
     memory::CaptureShare,
-    postgres::{Config, Connection, PgError, Replication, catalog, ddl::DdlRecorder},
+    postgres::{
+        Config, Connection, PgError, Replication,
+        catalog::{self, SourceProbe},
+        ddl::DdlRecorder,
+    },
     publisher::PublisherHandle,
     task_actor::TaskActor,
 };
@@ -72,6 +76,29 @@ pub(super) enum ModeExit {
     SwitchMode,
     /// The reader was asked to stop.
     Drained,
+}
+
+/// A replication connection that the takeover has opened for the first stream.
+#[derive(Debug)]
+pub(crate) struct PreparedWalsender {
+    pub(crate) connection: Connection,
+    /// The publication and its spares, as the takeover found them.
+    pub(crate) publication_names: String,
+}
+
+impl PreparedWalsender {
+    /// Returns `None` if it cannot connect. The reader then connects again, and reports any error.
+    pub(crate) async fn open(
+        config: &Config,
+        probe: &SourceProbe,
+        publication: &str,
+    ) -> Option<Self> {
+        let connection = Connection::connect(config, Replication::Database).await;
+        Some(Self {
+            connection: connection.ok()?,
+            publication_names: probe.publication_names(publication),
+        })
+    }
 }
 
 /// Reads one slot until it fails or is drained.
@@ -126,8 +153,7 @@ pub(crate) struct SlotReader {
     /// Start position of the last stream. A stream that is restarted in another format starts there
     /// again.
     pub(crate) started_at: Lsn,
-    /// An already open connection for the first stream.
-    pub(crate) walsender: Option<Connection>,
+    pub(crate) walsender: Option<PreparedWalsender>,
     /// Whether the server may be waiting for a position that we cannot confirm.
     pub(crate) probe: Probe,
 }

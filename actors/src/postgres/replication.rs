@@ -59,6 +59,8 @@ const PADDING_BYTES: usize = 264 << 10;
 pub struct ReplicationOptions {
     pub slot: String,
     pub publication: String,
+    /// The publication and its spares, as pgoutput takes them. If `None`, the server is asked.
+    pub publication_names: Option<String>,
     /// The requested start LSN. The server starts at the slot's confirmed LSN if that is later.
     pub start: Lsn,
     /// Request values in binary format.
@@ -87,6 +89,7 @@ impl ReplicationOptions {
         Self {
             slot: slot.into(),
             publication: publication.into(),
+            publication_names: None,
             start: Lsn::ZERO,
             binary: true,
             messages: true,
@@ -132,8 +135,13 @@ impl Connection {
         mut self,
         options: &ReplicationOptions,
     ) -> Result<ReplicationStream, PgError> {
-        let names = publication_names(&quote_literal(&options.publication));
-        let names: String = only(self.simple_query(&format!("SELECT {names}")).await?)?.value()?;
+        let names = match &options.publication_names {
+            Some(names) => names.clone(),
+            None => {
+                let names = publication_names(&quote_literal(&options.publication));
+                only(self.simple_query(&format!("SELECT {names}")).await?)?.value()?
+            }
+        };
         self.start_stream(&options.command(&names), options).await
     }
 

@@ -28,6 +28,22 @@ async fn codes(source: &mut Source, request: &PreflightRequest) -> Vec<&'static 
 }
 
 #[tokio::test]
+async fn a_probe_takes_only_older_publications_for_spares() {
+    let mut source = Source::start_with(&[]).await;
+    for name in ["_spare2_q\"\"", "_spare1_other", "q\"\"", "_spare1_q\"\""] {
+        let create = format!(
+            "CREATE PUBLICATION \"{name}\"; COMMENT ON PUBLICATION \"{name}\" IS 'of {name}'"
+        );
+        source.run(&create).await;
+    }
+    let probe = catalog::probe_source(&mut source.sql, "s", "q\"");
+    let probe = probe.await.unwrap();
+    assert_eq!(probe.publication_comment.as_deref(), Some("of q\"\""));
+    assert_eq!(probe.publication_names("q\""), r#""q""","_spare2_q""""#);
+    assert!(probe.slot.is_some() && !probe.has_stand_in);
+}
+
+#[tokio::test]
 async fn preflight_passes_a_good_source_and_gives_each_problem_its_code() {
     let mut source = Source::start_with(&[("max_replication_slots", "1")]).await;
     assert_eq!(codes(&mut source, &request(true)).await, [""; 0]);

@@ -2,17 +2,20 @@
 //!
 //! Takeover time delays the next change after an agent dies, so the queries are sent together. This
 //! needs the simple query protocol. A row's column names identify its query.
+//!
+//! A new session spends most of the time on loading the definitions of the views and functions that
+//! it uses. The queries therefore use few of them.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use pgcapture_engine::lsn::Lsn;
+use pgcapture_engine::{lsn::Lsn, tables::spares::spare_names};
 
 use super::{
     server::{FLUSH_LSN, flush_lsn, system_identifier},
     slots::{self, SlotHolder, SlotState},
     standbys::{self, Standbys},
 };
-use crate::postgres::{Connection, PgError, Row, quote_literal};
+use crate::postgres::{Connection, PgError, Row, quote_ident, quote_literal};
 
 /// The result of probing a source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,8 +32,12 @@ pub struct SourceProbe {
     pub publication_oid: Option<u32>,
     /// The publication's comment, which may identify the slot's reader.
     pub publication_comment: Option<String>,
+    /// The publications that have the name of a spare, by OID.
+    spare_candidates: BTreeMap<u32, String>,
     /// `None` if the slot does not exist.
     pub slot: Option<SlotState>,
+    /// Whether a replacement of the slot has begun and not ended.
+    pub has_stand_in: bool,
     /// Every session that is reading the slot.
     pub holders: Vec<SlotHolder>,
     /// The synchronous replication state.
@@ -43,34 +50,47 @@ pub async fn probe_source(
     publication: &str,
 ) -> Result<SourceProbe, PgError> {
     let version = connection.server_version();
-    let condition = format!("slot_name = {}", quote_literal(slot));
+    let (stand_in, spares) = (slots::stand_in_name(slot), spare_names(publication));
     let server = format!(
         "SELECT current_setting('wal_level') AS wal_level, {FLUSH_LSN}, \
          (SELECT system_identifier FROM pg_control_system()) AS system_identifier, \
          CASE WHEN pg_is_in_recovery() THEN NULL \
          ELSE substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8) END AS timeline_hex"
     );
+    let names = std::iter::once(publication).chain(spares.iter().map(String::as_str));
     let publications = format!(
-        "SELECT oid AS publication_oid, obj_description(oid, 'pg_publication') AS comment \
-         FROM pg_publication WHERE pubname = {}",
-        quote_literal(publication)
+        "SELECT oid AS publication_oid, pubname, \
+         (SELECT description FROM pg_description WHERE objoid = p.oid AND classoid = p.tableoid) AS comment \
+         FROM pg_publication p WHERE pubname IN ({})",
+        Vec::from_iter(names.map(quote_literal)).join(", ")
     );
+    // The holders come first: if there is none, the slot's state is final.
     let queries = [
         server,
         publications,
-        slots::query(version, &condition),
         slots::holders_query(slot),
-        standbys::QUERY.to_owned(),
+        slots::query(version, &slots::is_slot_or_stand_in(slot)),
+        standbys::SETTING_QUERY.to_owned(),
     ];
     let mut found = SourceProbe::default();
     for row in connection.simple_query(&queries.join("; ")).await? {
-        found.add_row(&row)?;
+        found.add_row(&row, &stand_in, &spares)?;
     }
+    found.standbys.add_readers(connection).await?;
     Ok(found)
 }
 
 impl SourceProbe {
-    fn add_row(&mut self, row: &Row) -> Result<(), PgError> {
+    /// Returns pgoutput's option `publication_names`: the publication and its spares.
+    #[must_use]
+    pub fn publication_names(&self, publication: &str) -> String {
+        let older = ..self.publication_oid.unwrap_or_default();
+        let spares = self.spare_candidates.range(older);
+        let names = std::iter::once(publication).chain(spares.map(|(_, name)| name.as_str()));
+        Vec::from_iter(names.map(quote_ident)).join(",")
+    }
+
+    fn add_row(&mut self, row: &Row, stand_in: &str, spares: &[String]) -> Result<(), PgError> {
         if row.has("wal_level") {
             self.wal_level = row.get("wal_level")?;
             self.flush_lsn = flush_lsn(row)?;
@@ -79,12 +99,20 @@ impl SourceProbe {
             let timeline = timeline.and_then(|hex| u32::from_str_radix(&hex, 16).ok());
             self.timeline = timeline.unwrap_or_default();
         } else if row.has("publication_oid") {
-            self.publication_oid = Some(row.get("publication_oid")?);
-            self.publication_comment = row.get("comment")?;
+            let (oid, name) = (row.get("publication_oid")?, row.get("pubname")?);
+            if spares.contains(&name) {
+                self.spare_candidates.insert(oid, name);
+            } else {
+                self.publication_oid = Some(oid);
+                self.publication_comment = row.get("comment")?;
+            }
         } else if row.has("slot_name") {
-            self.slot = Some(slots::state(row)?);
+            match slots::state(row)? {
+                slot if slot.name == stand_in => self.has_stand_in = true,
+                slot => self.slot = Some(slot),
+            }
         } else if row.has("standby_names") {
-            self.standbys.add_row(row)?;
+            self.standbys.setting = row.get("standby_names")?;
         } else {
             self.holders.push(slots::holder(row)?);
         }
@@ -119,7 +147,7 @@ pub async fn database_state(connection: &mut Connection) -> Result<DatabaseState
     let slots = slots::query(version, "database = current_database()");
     let sql = format!(
         "SELECT {FLUSH_LSN}; SELECT pubname, oid FROM pg_publication; {slots}; {}",
-        standbys::QUERY
+        standbys::SETTING_QUERY
     );
     let mut watched = DatabaseState {
         version,
@@ -132,11 +160,12 @@ pub async fn database_state(connection: &mut Connection) -> Result<DatabaseState
             let (name, oid) = (row.get("pubname")?, row.get("oid")?);
             watched.publications.insert(name, oid);
         } else if row.has("standby_names") {
-            watched.standbys.add_row(&row)?;
+            watched.standbys.setting = row.get("standby_names")?;
         } else {
             let slot = slots::state(&row)?;
             watched.slots.insert(slot.name.clone(), slot);
         }
     }
+    watched.standbys.add_readers(connection).await?;
     Ok(watched)
 }

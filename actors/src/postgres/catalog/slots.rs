@@ -49,11 +49,18 @@ pub(in crate::postgres) fn stand_in_name(slot: &str) -> String {
 /// Returns a `FROM` item with a slot's row of `pg_replication_slots`, or with its stand-in's row
 /// while the slot is being replaced.
 pub(in crate::postgres) fn current_slot(slot: &str) -> String {
+    format!(
+        "(SELECT * FROM pg_replication_slots WHERE {} \
+         ORDER BY confirmed_flush_lsn IS NULL, slot_name LIMIT 1) current_slot",
+        is_slot_or_stand_in(slot)
+    )
+}
+
+/// Returns a condition on `pg_replication_slots`.
+pub(super) fn is_slot_or_stand_in(slot: &str) -> String {
     let (stand_in, slot) = (quote_literal(&stand_in_name(slot)), quote_literal(slot));
     format!(
-        "(SELECT * FROM pg_replication_slots \
-         WHERE slot_name = {slot}::name OR slot_name::text = {stand_in} AND database = current_database() \
-         ORDER BY confirmed_flush_lsn IS NULL, slot_name LIMIT 1) current_slot"
+        "slot_name = {slot}::name OR slot_name::text = {stand_in} AND database = current_database()"
     )
 }
 

@@ -9,19 +9,19 @@ use pgcapture_engine::{
     },
 };
 
-use crate::postgres::{Connection, PgError, Row, quote_literal};
+use crate::postgres::{Connection, PgError, quote_literal};
 
 /// First version with `synchronized_standby_slots`.
 const FAILOVER_SINCE: u32 = 170_000;
 
-/// Selects `synchronous_standby_names` with one row per streaming client. No clients are listed if
-/// the setting is empty. On a standby, where no commit can wait, the setting is reported as empty.
+/// Selects `synchronous_standby_names`. On a standby, where no commit can wait, the setting is
+/// reported as empty.
+pub(super) const SETTING_QUERY: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN '' \
+     ELSE current_setting('synchronous_standby_names') END AS standby_names";
+
 /// Only some roles can see a client's state, so a client with a hidden state counts as streaming.
-pub(super) const QUERY: &str = "SELECT s.names AS standby_names, r.application_name \
-     FROM (SELECT CASE WHEN pg_is_in_recovery() THEN '' \
-     ELSE current_setting('synchronous_standby_names') END AS names) s \
-     LEFT JOIN pg_stat_replication r \
-     ON s.names <> '' AND coalesce(r.state, 'streaming') = 'streaming'";
+const READERS_QUERY: &str = "SELECT application_name FROM pg_stat_replication \
+     WHERE coalesce(state, 'streaming') = 'streaming' AND application_name IS NOT NULL";
 
 /// The synchronous replication setting and the clients that it may match.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,10 +33,11 @@ pub struct Standbys {
 }
 
 pub async fn standbys(connection: &mut Connection) -> Result<Standbys, PgError> {
-    let mut standbys = Standbys::default();
-    for row in connection.query(QUERY, &[]).await? {
-        standbys.add_row(&row)?;
-    }
+    let mut standbys = Standbys {
+        setting: connection.query_value(SETTING_QUERY, &[]).await?,
+        readers: Vec::new(),
+    };
+    standbys.add_readers(connection).await?;
     Ok(standbys)
 }
 
@@ -48,12 +49,14 @@ pub async fn wake_standbys(connection: &mut Connection) -> Result<(), PgError> {
 }
 
 impl Standbys {
-    pub(super) fn add_row(&mut self, row: &Row) -> Result<(), PgError> {
-        self.setting = row.get("standby_names")?;
-        let reader: Option<String> = row.get("application_name")?;
-        // Other pgcapture agents are not standbys either.
-        let reader = reader.filter(|name| !name.starts_with(APPLICATION_PREFIX));
-        self.readers.extend(reader);
+    /// Lists the streaming clients, unless the setting is empty.
+    pub(super) async fn add_readers(&mut self, connection: &mut Connection) -> Result<(), PgError> {
+        if !self.setting.is_empty() {
+            self.readers = connection.query_column(READERS_QUERY, &[]).await?;
+            // Other pgcapture agents are not standbys either.
+            self.readers
+                .retain(|name| !name.starts_with(APPLICATION_PREFIX));
+        }
         Ok(())
     }
 

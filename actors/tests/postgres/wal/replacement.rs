@@ -80,6 +80,10 @@ async fn a_stand_in_counts_as_its_slot_in_its_own_database() -> Result<()> {
     assert!(!finish_replacement(&config, &mut elsewhere, "s").await?);
     let mut own = Connection::connect(&server.config("postgres"), Replication::Off).await?;
     assert!(catalog::slot(&mut own, "s").await?.is_some());
+    let probe = catalog::probe_source(&mut own, "s", "p").await?;
+    assert!(probe.has_stand_in && probe.slot.is_none());
+    let probe = catalog::probe_source(&mut elsewhere, "s", "p").await?;
+    assert!(!probe.has_stand_in);
     catalog::drop_slot(&mut own, "s", false).await?;
     assert_eq!(server.value(SLOTS).await?, "");
     Ok(())
