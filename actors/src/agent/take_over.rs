@@ -218,8 +218,8 @@ impl TakeOver<'_> {
         })
     }
 
-    /// Probes the source in one request and frees the slot. If another session held the slot, reads
-    /// the slot's state again, because that session may have advanced it or begun to replace it.
+    /// Probes the source and frees the slot. If another session held the slot, reads the slot's
+    /// state again, because that session may have advanced it or begun to replace it.
     async fn probe(&mut self) -> Result<SourceProbe, AgentError> {
         let spec = &self.parts.spec;
         let connection = &mut self.connection;

@@ -1,4 +1,5 @@
-//! Probes a source in one round trip for everything that an agent needs before it takes a slot.
+//! Probes a source for everything that an agent needs before it takes a slot. That takes one round
+//! trip, or two with synchronous replication.
 //!
 //! Takeover time delays the next change after an agent dies, so the queries are sent together. This
 //! needs the simple query protocol. A row's column names identify its query.
@@ -81,7 +82,8 @@ pub async fn probe_source(
 }
 
 impl SourceProbe {
-    /// Returns pgoutput's option `publication_names`: the publication and its spares.
+    /// Returns pgoutput's option `publication_names`: the publication and its spares. As in the SQL of
+    /// `spares.rs`, a spare must be older than the publication.
     #[must_use]
     pub fn publication_names(&self, publication: &str) -> String {
         let older = ..self.publication_oid.unwrap_or_default();
