@@ -54,7 +54,8 @@ pub(super) struct Confirmer {
 pub(super) const fn confirmation(spec: &AgentSpec, taken: &TakenSlot) -> Confirmation {
     match spec.durability {
         Durability::Log => Confirmation::by_log(taken.resume_lsn),
-        Durability::Slot => Confirmation::by_slot(taken.confirmed_lsn, taken.attested_lsn),
+        Durability::Slot => Confirmation::by_slot(taken.confirmed_lsn, taken.attested_lsn)
+            .with_standstill_max(spec.limits.standstill_max),
     }
 }
 

@@ -7,7 +7,9 @@ use std::{path::PathBuf, time::Duration};
 
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
-    slot::{fence::ClusterId, reader_choice::ReaderMode, wal_guard::WalGuard},
+    slot::{
+        confirm::STANDSTILL_MAX, fence::ClusterId, reader_choice::ReaderMode, wal_guard::WalGuard,
+    },
 };
 use tokio::sync::watch;
 
@@ -102,6 +104,8 @@ pub struct AgentLimits {
     /// The interval at which the slot, the publication and the retained WAL are checked. The
     /// default detects a dropped publication within five seconds.
     pub probe_interval: Duration,
+    /// See [`STANDSTILL_MAX`].
+    pub standstill_max: Duration,
 }
 
 /// A pgoutput message holds at most two rows: the old one and the new one.
@@ -138,6 +142,7 @@ impl Default for AgentLimits {
             polls_slot: true,
             verify_reader: None,
             probe_interval: Duration::from_secs(3),
+            standstill_max: STANDSTILL_MAX,
         }
     }
 }

@@ -2,7 +2,7 @@
 //! source frees its WAL, a node without the change log starts a new one, and advancing the slot too
 //! early causes a gap.
 
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use pgcapture_actors::{
     agent::AgentState,
@@ -15,12 +15,17 @@ use pgcapture_engine::{
     lsn::Lsn,
     slot::wal_guard::{WalGuard, WalPolicy},
 };
+use tokio::time::sleep;
 
 use super::{
     cluster::Cluster,
     world::{Harness, code_when, wait_for},
 };
-use crate::support::{runtime::on_node_runtime, server::assert_stops_promptly, wait::watch_for};
+use crate::support::{
+    runtime::on_node_runtime,
+    server::assert_stops_promptly,
+    wait::{watch_for, with_timeout},
+};
 
 /// Writes WAL without captured changes, and returns its end minus the attestation threshold.
 async fn write_uncaptured_wal(harness: &Harness) -> Lsn {
@@ -33,7 +38,7 @@ async fn write_uncaptured_wal(harness: &Harness) -> Lsn {
     minus_attest_threshold(harness.wal_end().await)
 }
 
-/// Progress of less than 1 MiB beyond the committed positions is not recorded in the cluster state.
+/// Progress of less than 1 MiB beyond the committed positions is not recorded at once.
 const fn minus_attest_threshold(end: Lsn) -> Lsn {
     Lsn(end.0 - (1 << 20))
 }
@@ -71,6 +76,43 @@ fn the_slot_advances_only_as_consumers_commit() {
         );
         agent.drain().await;
         assert!(cluster.confirmed().await >= end);
+        assert_eq!(cluster.state.declared().len(), 0);
+    });
+}
+
+/// The next walsender would sync the slot's file for each running-transactions record after the restart LSN.
+#[test]
+fn the_restart_lsn_of_a_quiet_source_passes_running_transactions_records() {
+    on_node_runtime(async {
+        let mut cluster = Cluster::new().await;
+        let mut spec = cluster.spec(0, 1);
+        spec.limits.standstill_max = Duration::from_secs(1);
+        let agent = cluster.start_with(0, spec);
+        cluster.write("INSERT INTO t VALUES (1)").await;
+        let last = cluster.consume_all();
+        // Each checkpoint logs the running transactions.
+        for _ in 0..3 {
+            cluster.sql("CHECKPOINT").await;
+        }
+        let records_end = cluster.wal_end().await;
+        watch_for(agent.status(), |status| status.confirmed_lsn >= records_end).await;
+        let has_passed =
+            format!("SELECT FROM pg_replication_slots WHERE restart_lsn >= '{records_end}'");
+        with_timeout("the restart LSN passes the records", async {
+            while cluster.sql(&has_passed).await.is_empty() {
+                cluster.sql("CHECKPOINT").await;
+                sleep(Duration::from_secs(1)).await;
+            }
+        })
+        .await;
+        let end = cluster.wal_end().await;
+        assert!(minus_attest_threshold(end) < last.lsn, "too much WAL");
+        agent.drain().await;
+
+        let agent = cluster.start(1, 2);
+        wait_for(&agent, AgentState::Following).await;
+        cluster.write("INSERT INTO t VALUES (2)").await;
+        assert_eq!(cluster.kind_after(last).await, EntryKind::Begin);
         assert_eq!(cluster.state.declared().len(), 0);
     });
 }

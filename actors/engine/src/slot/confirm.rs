@@ -48,6 +48,15 @@ const ATTEST_BYTES: u64 = 1 << 20;
 /// costs one Raft entry of a few tens of bytes per second.
 const ATTEST_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A smaller distance is attested once the confirmed LSN has not moved for this long.
+///
+/// A confirmation moves a slot's restart LSN only to the first running-transactions record after the
+/// previous confirmation. For each later record up to the confirmed LSN, the next walsender rewrites
+/// and syncs the slot's file. A quiet server writes such a record every 15 seconds, so
+/// `ATTEST_BYTES` of its WAL can hold thousands, which would delay a failover by seconds.
+/// A shorter time would burden the Raft log of a cluster with hundreds of sources.
+pub const STANDSTILL_MAX: Duration = Duration::from_mins(1);
+
 /// Sorts after every entry with the same LSN, including declared gaps.
 const SEQ_LAST: u32 = u32::MAX;
 
@@ -87,6 +96,9 @@ pub struct Confirmation {
     /// The last attested LSN. `None` if the change log is the source of truth.
     attested: Option<Lsn>,
     last_attested: Option<Duration>,
+    /// The confirmed LSN that `attest` last saw, and when it first saw it.
+    standstill: Option<(Lsn, Duration)>,
+    standstill_max: Duration,
     /// The slot may advance to this LSN even if consumers have not acknowledged the changes before it.
     force_advance: Lsn,
 }
@@ -107,6 +119,8 @@ impl Confirmation {
             confirmed: at,
             attested: None,
             last_attested: None,
+            standstill: None,
+            standstill_max: STANDSTILL_MAX,
             force_advance: Lsn::ZERO,
         }
     }
@@ -119,8 +133,17 @@ impl Confirmation {
             confirmed: at,
             attested: Some(attested),
             last_attested: None,
+            standstill: None,
+            standstill_max: STANDSTILL_MAX,
             force_advance: Lsn::ZERO,
         }
+    }
+
+    /// Replaces [`STANDSTILL_MAX`].
+    #[must_use]
+    pub const fn with_standstill_max(mut self, time: Duration) -> Self {
+        self.standstill_max = time;
+        self
     }
 
     /// Returns the LSN that may be confirmed, given the change log's durable end and the low
@@ -159,12 +182,25 @@ impl Confirmation {
         let is_whole = consumed == durable.resume_lsn;
         // The slot can be past the proved position if the change log used to be the source of
         // truth. Always attest in that case, or another node would see a gap.
-        let is_worth_it = proved < self.confirmed || consumed.bytes_since(proved) >= ATTEST_BYTES;
+        let is_needed = proved < self.confirmed || consumed.bytes_since(proved) >= ATTEST_BYTES;
+        // Without subscriptions nobody has read the last entries. The slot keeps a small amount of
+        // them for a first consumer, in case this node fails.
+        let keeps_unread =
+            low_watermark.is_none() && durable.previous.is_some_and(|last| last.lsn >= proved);
+        let has_stood_still = self.standstill_at(now) >= self.standstill_max;
+        let is_worth_it = is_needed || (has_stood_still && consumed > proved && !keeps_unread);
         if !is_due || !is_whole || !is_worth_it {
             return None;
         }
         self.last_attested = Some(now);
         Some(durable)
+    }
+
+    /// Returns how long the confirmed LSN has had its current value.
+    fn standstill_at(&mut self, now: Duration) -> Duration {
+        self.standstill.take_if(|(lsn, _)| *lsn != self.confirmed);
+        let (_, since) = self.standstill.get_or_insert((self.confirmed, now));
+        now.saturating_sub(*since)
     }
 
     /// Records that the attestation of `origin` was committed.

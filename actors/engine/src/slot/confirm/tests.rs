@@ -98,6 +98,45 @@ fn attesting_is_rate_limited_and_needs_enough_progress() {
 }
 
 #[test]
+fn a_small_distance_is_attested_after_a_standstill() {
+    let mut confirmation = Confirmation::by_slot(Lsn(5), Lsn(0));
+    let mut attest = |durable, cursor, now| {
+        confirmation.advance(durable, cursor);
+        let origin = confirmation.attest(durable, cursor, now);
+        origin.inspect(|origin| confirmation.attested(*origin))
+    };
+    let (first, second) = (origin(at(40, 3), 50), origin(at(60, 3), 70));
+    assert_eq!(attest(first, at(40, 3), START), None);
+    assert_eq!(
+        attest(second, at(60, 3), STANDSTILL_MAX),
+        None,
+        "the cursors have moved the slot"
+    );
+    assert_eq!(attest(second, at(60, 3), STANDSTILL_MAX * 3 / 2), None);
+    assert_eq!(
+        attest(second, at(60, 2), STANDSTILL_MAX * 2),
+        None,
+        "not consumed"
+    );
+    assert_eq!(attest(second, at(60, 3), STANDSTILL_MAX * 2), Some(second));
+    for periods in [3, 5] {
+        let now = STANDSTILL_MAX * periods;
+        assert_eq!(attest(second, at(60, 3), now), None, "no new WAL");
+    }
+}
+
+#[test]
+fn a_standstill_does_not_discard_entries_that_nobody_has_read() {
+    for (previous, is_attested) in [(None, true), (at(20, 3), true), (at(40, 3), false)] {
+        let mut confirmation = Confirmation::by_slot(Lsn(30), Lsn(30));
+        let durable = origin(previous, 50);
+        assert_eq!(confirmation.attest(durable, None, START), None);
+        let attested = confirmation.attest(durable, None, STANDSTILL_MAX);
+        assert_eq!(attested.is_some(), is_attested, "{previous:?}");
+    }
+}
+
+#[test]
 fn a_position_already_confirmed_by_the_log_is_attested_below_the_threshold() {
     let end = origin(at(40, 3), 50);
     let mut confirmation = Confirmation::by_slot(Lsn(50), Lsn(0));
