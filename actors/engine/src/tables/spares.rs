@@ -7,6 +7,8 @@
 //! every position at which `p` exists: up to PostgreSQL 17, a slot cannot decode a position at which one of its
 //! publications is missing. The name sorts first, so that `pg_dump` keeps that order.
 
+use std::collections::BTreeMap;
+
 /// The number of spares of a publication.
 pub const COUNT: u8 = 7;
 
@@ -20,6 +22,17 @@ const NAME_BYTES_MAX: usize = 63;
 pub fn spare_names(publication: &str) -> Vec<String> {
     let names = (1..=COUNT).map(|number| format!("{PREFIX}{number}_{publication}"));
     names.filter(|name| name.len() <= NAME_BYTES_MAX).collect()
+}
+
+/// Returns the spares of the publication with the given OID. `candidates` are the publications that have the name of
+/// one, by OID.
+pub fn spares_among(
+    candidates: &BTreeMap<u32, String>,
+    publication: u32,
+) -> impl Iterator<Item = &str> {
+    candidates
+        .range(..publication)
+        .map(|(_, name)| name.as_str())
 }
 
 /// Returns whether an error message names a spare.
@@ -37,6 +50,12 @@ mod tests {
     fn a_name_that_would_be_truncated_gets_no_spares() {
         assert_eq!(spare_names(&"p".repeat(55)).len(), 7);
         assert!(spare_names(&"p".repeat(56)).is_empty());
+    }
+
+    #[test]
+    fn a_publication_that_is_newer_is_no_spare() {
+        let candidates = [(10, "_spare1_p".to_owned()), (30, "_spare2_p".to_owned())].into();
+        assert_eq!(Vec::from_iter(spares_among(&candidates, 20)), ["_spare1_p"]);
     }
 
     #[test]

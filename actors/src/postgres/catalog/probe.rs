@@ -9,7 +9,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use pgcapture_engine::{lsn::Lsn, tables::spares::spare_names};
+use pgcapture_engine::{
+    lsn::Lsn,
+    tables::spares::{spare_names, spares_among},
+};
 
 use super::{
     server::{FLUSH_LSN, flush_lsn, system_identifier},
@@ -82,13 +85,14 @@ pub async fn probe_source(
 }
 
 impl SourceProbe {
-    /// Returns pgoutput's option `publication_names`: the publication and its spares. As in the SQL of
-    /// `spares.rs`, a spare must be older than the publication.
+    /// Returns pgoutput's option `publication_names`: the publication and its spares.
     #[must_use]
     pub fn publication_names(&self, publication: &str) -> String {
-        let older = ..self.publication_oid.unwrap_or_default();
-        let spares = self.spare_candidates.range(older);
-        let names = std::iter::once(publication).chain(spares.map(|(_, name)| name.as_str()));
+        let spares = spares_among(
+            &self.spare_candidates,
+            self.publication_oid.unwrap_or_default(),
+        );
+        let names = std::iter::once(publication).chain(spares);
         Vec::from_iter(names.map(quote_ident)).join(",")
     }
 
