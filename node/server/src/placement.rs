@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::events::Events;
 
 /// Maximum concurrent assignments. Concurrent proposals share Raft log syncs.
-const ASSIGNMENTS_MAX: usize = 64;
+const ASSIGNMENTS_MAX: usize = 256;
 
 /// Delay before retrying an assignment that failed to commit.
 const RETRY_AFTER: std::time::Duration = std::time::Duration::from_millis(200);
@@ -148,7 +148,8 @@ async fn propose(consensus: &dyn Consensus, commands: Vec<Command>) -> bool {
         }
     });
     let outcomes = futures_util::stream::iter(proposals).buffer_unordered(ASSIGNMENTS_MAX);
-    outcomes.any(std::future::ready).await
+    // Await every proposal, so that one failure does not cancel the others.
+    outcomes.collect::<Vec<bool>>().await.contains(&true)
 }
 
 #[cfg(test)]
