@@ -98,9 +98,13 @@ async fn run_session(
     let collector = Collector::new(collecting, position);
     let (work_tx, work) = mpsc::channel(1);
     let (acks_tx, acks) = mpsc::channel(1);
+    let writer = reader::WriterLink {
+        orders: work_tx,
+        acks,
+    };
     let resync = Resync::new(Arc::clone(host), status.clone());
     tokio::select! {
-        end = reader::read(subscription, collector, host.as_ref(), gate, work_tx, acks) => end,
+        end = reader::read(subscription, collector, host.as_ref(), gate, writer, status) => end,
         end = write(target, resync, retry, work, acks_tx) => end,
     }
 }

@@ -46,7 +46,7 @@ use crate::{
         ledger::{ALL_ROWS, Ack, AckKind, Capacity},
     },
     dump::{DumpId, TableName},
-    lsn::Lsn,
+    lsn::{Lsn, PgTime},
 };
 
 /// A batch also ends after this many messages per row of its limit. Begin and Commit are messages.
@@ -76,6 +76,8 @@ pub struct Work {
     pub dead_letters: Vec<DeadLetter>,
     pub batch: Batch,
     pub ack: Option<Ack>,
+    /// The commit time of the first change in `batch`.
+    pub oldest_commit_time: Option<PgTime>,
 }
 
 /// The settings of a [`Collector`].
@@ -195,6 +197,13 @@ impl Collector {
         self.open.due
     }
 
+    /// Returns the commit time of the oldest change that [`Self::take`] has not returned yet.
+    #[must_use]
+    pub fn oldest_commit_time(&self) -> Option<PgTime> {
+        let mut works = self.sealed.iter().chain([&self.open.work]);
+        works.find_map(|work| work.oldest_commit_time)
+    }
+
     /// Returns the next work that is due.
     ///
     /// # Errors
@@ -259,6 +268,10 @@ impl Collector {
         let needs_resync = !open.work.requests.is_empty() || !open.work.rewritten.is_empty();
         if message.ack.kind == AckKind::UpToRow(ALL_ROWS) || needs_resync {
             flush_interval = Duration::ZERO;
+        }
+        if open.work.oldest_commit_time.is_none() {
+            let last = open.work.batch.events.last();
+            open.work.oldest_commit_time = last.and_then(|event| event.commit_time);
         }
         open.work.ack = Some(message.ack);
         open.message_count += 1;

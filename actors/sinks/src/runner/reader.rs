@@ -22,6 +22,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
+use super::status::Status;
 use crate::host::{Host, Subscription};
 
 const OUTDATED_RANGE: &str = "the sink's target already has newer changes";
@@ -39,6 +40,12 @@ pub(super) struct Order {
     pub(super) is_large: bool,
 }
 
+/// The reader's connection to the writer.
+pub(super) struct WriterLink {
+    pub(super) orders: mpsc::Sender<Order>,
+    pub(super) acks: mpsc::Receiver<Option<Ack>>,
+}
+
 /// The error of a half whose other half has stopped.
 pub(super) fn stopped() -> SinkError {
     SinkError::new(&sink::NO_STREAM, "the sink is stopping")
@@ -50,8 +57,8 @@ pub(super) async fn read(
     mut collector: Collector,
     host: &dyn Host,
     mut gate: Gate,
-    writer: mpsc::Sender<Order>,
-    mut acks: mpsc::Receiver<Option<Ack>>,
+    mut writer: WriterLink,
+    status: &watch::Sender<Status>,
 ) -> Result<Infallible, SinkError> {
     let started = Instant::now();
     let mut is_writing = false;
@@ -73,15 +80,14 @@ pub(super) async fn read(
                 }
                 if let Some(work) = collector.take(started.elapsed())? {
                     let is_large = permit.is_some();
-                    writer
-                        .send(Order { work, is_large })
-                        .await
-                        .map_err(|_| stopped())?;
+                    let sent = writer.orders.send(Order { work, is_large }).await;
+                    sent.map_err(|_| stopped())?;
                     is_writing = true;
                 } else {
                     permit = None;
                 }
             }
+            report_collected(&collector, status);
             let due = collector.due().filter(|_| !is_writing);
             let can_read = collector.has_room() && held.is_none() && permit.is_none();
             tokio::select! {
@@ -89,7 +95,7 @@ pub(super) async fn read(
                 Some(()) = OptionFuture::from(permit.as_mut()) => {
                     return Err(SinkError::new(&sink::UNAVAILABLE, EVICTED));
                 }
-                ack = acks.recv() => {
+                ack = writer.acks.recv() => {
                     is_writing = false;
                     if let Some(ack) = ack.ok_or_else(stopped)? {
                         subscription.ack(ack).await?;
@@ -121,4 +127,9 @@ pub(super) async fn read(
             subscription.requeue(range, OUTDATED_RANGE).await?;
         }
     }
+}
+
+fn report_collected(collector: &Collector, status: &watch::Sender<Status>) {
+    let oldest = collector.oldest_commit_time();
+    status.send_if_modified(|it| std::mem::replace(&mut it.oldest_collected, oldest) != oldest);
 }

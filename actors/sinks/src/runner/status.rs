@@ -23,6 +23,8 @@ pub struct Status {
     pub position: Option<Checkpoint>,
     /// The commit time of the first change in the batch that is being written.
     pub oldest_unwritten: Option<PgTime>,
+    /// The commit time of the first change that waits for a later batch.
+    pub oldest_collected: Option<PgTime>,
     pub row_count: u64,
     pub dead_letter_count: u64,
     pub error_count: u64,

@@ -214,8 +214,11 @@ impl TargetWriter {
             incomplete,
             dead_letters,
             mut batch,
+            oldest_commit_time,
             ..
         } = work;
+        self.status
+            .send_modify(|status| status.oldest_unwritten = oldest_commit_time);
         if !moved.is_empty() {
             let after = batch.position.unwrap_or_default().lsn;
             let progress = self.host.progress();
@@ -233,9 +236,6 @@ impl TargetWriter {
         self.requests.add(requests).await?;
         // No dump starts, because every further update of such a row would start another.
         self.requests.list(&incomplete, ENTERED_FILTER).await?;
-        let oldest = batch.events.iter().find_map(|event| event.commit_time);
-        self.status
-            .send_modify(|status| status.oldest_unwritten = oldest);
         self.divert(&dead_letters, retry).await?;
         // A batch with the ends of a dump has no position of its own.
         batch.position = batch.position.max(self.stored);

@@ -50,6 +50,7 @@ pub(super) fn sink(stored: &StoredSink, state: &State, observed: Observed<'_>) -
     let kind = url.as_ref().and_then(kind_of);
     let lag = status
         .oldest_unwritten
+        .or(status.oldest_collected)
         .map(|oldest| observed.now.0.saturating_sub(oldest.0));
     let position = status.position.or(progress.written);
     Sink {

@@ -5,6 +5,7 @@ use pgcapture_harness::{
     targets::webhook::{Receiver, Rules, SECRET},
     until,
 };
+use serde_json::Value;
 
 use crate::{
     T,
@@ -168,4 +169,17 @@ async fn a_sink_loses_nothing_through_a_pause_an_outage_and_a_rejected_row() -> 
     let log = it.node.log();
     assert!(!log.contains("poison") && !log.contains(SECRET), "{log}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_that_waits_for_its_batch_counts_as_lag() -> Result<()> {
+    let it = SinkFixture::without_dump_source(T).await?;
+    let add = "sink add lake --to $LAKE/lake --format json --option flush_interval=15m";
+    it.node.run(add).await?;
+    it.server.sql("INSERT INTO t VALUES (1, 'a')").await?;
+    let lags = |sink: &Value| sink["lag_seconds"].as_f64() > Some(0.5);
+    assert_eq!(it.node.until("sink show lake", lags).await?["rows"], 0);
+    it.node.run("sink set lake flush_interval=0").await?;
+    let is_written = |sink: &Value| sink["rows"] == 1 && sink["lag_seconds"] == 0.0;
+    it.node.until("sink show lake", is_written).await.map(drop)
 }
