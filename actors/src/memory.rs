@@ -15,6 +15,7 @@ mod capture;
 mod conversions;
 mod eviction;
 mod large_rows;
+mod recent_rows;
 mod units;
 
 pub use pgcapture_engine::memory::MemoryLimit;

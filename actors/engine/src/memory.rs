@@ -31,9 +31,15 @@ const CAPTURE_STALL: Duration = Duration::from_secs(20);
 /// The default of `limits.max_row` if memory allows it, and the largest row that the WAL reader decodes.
 const ROW_BYTES_DEFAULT: usize = 64 << 20;
 
-/// The limit holds only if it is this many times as large as the largest row. Sources, sinks, replicas and dumps may each
-/// hold several copies of a row at the same time.
-pub const ROWS_PER_LIMIT: usize = 16;
+/// The limit holds only if its usable part is this many times as large as the largest row. Sources, sinks, replicas and
+/// dumps may each hold several copies of a row at the same time.
+const ROWS_PER_LIMIT: usize = 16;
+
+/// The memory of a busy node without its rows. Most of it is code.
+const NODE_BYTES: usize = 64 << 20;
+
+/// Reads leave room for the copies of large rows for this long after the last one.
+pub const LARGE_ROW_RETENTION: Duration = Duration::from_mins(1);
 
 /// Smaller buffers would save little memory, and cost many system calls.
 const CAPTURE_BUFFER_BYTES_MIN: usize = 256 << 10;
@@ -55,11 +61,10 @@ pub struct JobCounts {
 
 impl JobCounts {
     /// Returns the smallest limit under which a quorum of `nodes` can run these jobs when all are busy.
-    /// The sizes are those of the buffers that do not shrink with the limit.
+    /// The sizes are those of the buffers that do not shrink with the limit, plus half for large rows.
     #[must_use]
     pub const fn limit_min(self, nodes: usize) -> MemoryLimit {
-        const NODE_BYTES: usize = 32 << 20;
-        let jobs = (self.sources + self.sinks) * (2 << 20) + self.replicas * (8 << 20);
+        let jobs = (self.sources + self.sinks) * (3 << 20) + self.replicas * (12 << 20);
         MemoryLimit(NODE_BYTES + jobs.div_ceil(nodes / 2 + 1))
     }
 }
@@ -72,6 +77,25 @@ pub struct TurnState {
     pub row_bytes: usize,
 }
 
+/// The parts of a node that have handled a large row within [`LARGE_ROW_RETENTION`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LargeRowUsers {
+    pub has_sources: bool,
+    /// Sinks or logical replicas.
+    pub has_converters: bool,
+    pub has_dumps: bool,
+}
+
+impl LargeRowUsers {
+    /// Returns how many unreserved copies of the largest row they can hold. Two sources each receive and
+    /// encode a row, and the change log compresses one. A conversion and a dump range make three copies.
+    fn copies(self) -> usize {
+        5 * usize::from(self.has_sources)
+            + 3 * usize::from(self.has_converters)
+            + 3 * usize::from(self.has_dumps)
+    }
+}
+
 /// The reserved bytes of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
@@ -81,8 +105,8 @@ pub struct Usage {
 }
 
 impl MemoryLimit {
-    /// The smallest limit. An idle node with one source uses about half of it.
-    pub const MIN: Self = Self(64 << 20);
+    /// The smallest limit. A busy node needs half of it for itself.
+    pub const MIN: Self = Self(2 * NODE_BYTES);
 
     pub const NONE: Self = Self(usize::MAX);
 
@@ -93,31 +117,51 @@ impl MemoryLimit {
         Self((available / 4 * 3).max(Self::MIN.0))
     }
 
+    /// Returns the smallest limit that holds with rows of `bytes`. See [`Self::large_rows`].
+    #[must_use]
+    pub const fn for_rows(bytes: usize) -> Self {
+        Self(
+            bytes
+                .saturating_mul(ROWS_PER_LIMIT)
+                .saturating_add(NODE_BYTES),
+        )
+    }
+
+    /// The part of the limit that is divided among the buffers for rows. It is at least half, which
+    /// matters only below [`Self::MIN`].
+    const fn usable(self) -> usize {
+        if self.0 < Self::MIN.0 {
+            self.0 / 2
+        } else {
+            self.0 - NODE_BYTES
+        }
+    }
+
     /// The default of `limits.max_row`.
     #[must_use]
     pub fn row_default(self) -> usize {
-        (self.0 / ROWS_PER_LIMIT).min(ROW_BYTES_DEFAULT)
+        self.large_rows().min(ROW_BYTES_DEFAULT)
     }
 
     /// Bytes in the receive buffer of a source, if the node reads `sources` of them. A larger message
     /// needs a turn.
     #[must_use]
     pub fn receive_buffer(self, sources: usize) -> usize {
-        (self.0 / 32 / sources.max(1)).max(CAPTURE_BUFFER_BYTES_MIN)
+        (self.usable() / 32 / sources.max(1)).max(CAPTURE_BUFFER_BYTES_MIN)
     }
 
     /// Bytes of open transactions that the WAL reader of a source keeps in memory, if the node reads
     /// `sources` of them.
     #[must_use]
     pub fn reorder_buffer(self, sources: usize) -> usize {
-        (self.0 / 16 / sources.max(1)).max(CAPTURE_BUFFER_BYTES_MIN)
+        (self.usable() / 16 / sources.max(1)).max(CAPTURE_BUFFER_BYTES_MIN)
     }
 
-    /// The part of [`Self::large_rows`] that a WAL reader takes while it decodes. It learns the size of
+    /// The part of [`Self::captured_rows`] that a WAL reader takes while it decodes. It learns the size of
     /// a row only by decompressing it.
     #[must_use]
     pub fn wal_turn(self) -> usize {
-        (self.large_rows() / 2).min(ROW_BYTES_DEFAULT)
+        (self.captured_rows() / 2).min(ROW_BYTES_DEFAULT)
     }
 
     /// Returns whether a source's turn passes to the next source although it has not ended. A source
@@ -143,19 +187,19 @@ impl MemoryLimit {
     /// Total bytes that the change logs accept before they are durable.
     #[must_use]
     pub const fn write_queues(self) -> usize {
-        self.0 / 16
+        self.usable() / 16
     }
 
     /// Total bytes in the tail caches of the change logs.
     #[must_use]
     pub const fn tail_caches(self) -> usize {
-        self.0 / 16
+        self.usable() / 16
     }
 
     /// Total bytes that sessions copy for their connections.
     #[must_use]
     pub const fn send_buffers(self) -> usize {
-        self.0 / 16
+        self.usable() / 16
     }
 
     /// Total bytes of unacknowledged rows.
@@ -168,14 +212,20 @@ impl MemoryLimit {
     /// times as much to convert a batch.
     #[must_use]
     pub fn sink_batch(self, sinks: usize) -> usize {
-        (self.0 / 16 / sinks.max(2)).max(SINK_BATCH_BYTES_MIN)
+        (self.usable() / 16 / sinks.max(2)).max(SINK_BATCH_BYTES_MIN)
     }
 
-    /// Total bytes of the large rows that sinks and logical replicas convert at once. Sources and dump
-    /// ranges may each read as much again. All need several copies of each row.
+    /// The largest row with which the limit holds. It is also the total of the large rows that sinks and
+    /// logical replicas convert at once. Dump ranges may read as much again.
     #[must_use]
     pub const fn large_rows(self) -> usize {
-        self.0 / 8
+        self.usable() / ROWS_PER_LIMIT
+    }
+
+    /// Total bytes of the large rows that sources receive at once.
+    #[must_use]
+    pub const fn captured_rows(self) -> usize {
+        2 * self.large_rows()
     }
 
     /// Returns whether a dump range may read rows of `bytes`, if the largest rows of the other
@@ -190,6 +240,13 @@ impl MemoryLimit {
     #[must_use]
     pub const fn streaming_readers(self) -> usize {
         self.0 / (64 << 20)
+    }
+
+    /// The number of logical replicas that read a backlog at the same moment. Each read may return a
+    /// row of any size.
+    #[must_use]
+    pub fn replica_reads(self) -> usize {
+        (self.0 / (256 << 20)).max(1)
     }
 
     /// The limit for change log reads on behalf of other nodes.
@@ -226,11 +283,18 @@ impl MemoryLimit {
     }
 
     /// Returns the ceiling for reserved bytes, given the measured resident size.
+    ///
+    /// Large rows are copied faster than memory is measured or consumers are evicted. Reads therefore
+    /// leave room for the most that the copies of `users` can take.
     #[must_use]
-    pub fn ceiling(self, resident: usize, reserved: usize) -> usize {
-        let left = self
+    pub fn ceiling(self, resident: usize, reserved: usize, users: LargeRowUsers) -> usize {
+        let measured = self
             .target()
             .saturating_sub(resident.saturating_sub(reserved));
+        let left = match users.copies() {
+            0 => measured,
+            copies => measured.min(self.usable() - copies * self.large_rows()),
+        };
         left.clamp(self.0 / 8, self.0 / 4 * 3)
     }
 
@@ -307,11 +371,33 @@ mod tests {
 
     #[test]
     fn the_ceiling_is_what_other_memory_leaves() {
-        assert_eq!(LIMIT.ceiling(150 * MIB, 50 * MIB), 188 * MIB);
-        assert_eq!(LIMIT.ceiling(0, 0), 240 * MIB);
-        assert_eq!(LIMIT.ceiling(900 * MIB, 0), 40 * MIB);
+        let users = LargeRowUsers::default();
+        assert_eq!(LIMIT.ceiling(150 * MIB, 50 * MIB, users), 188 * MIB);
+        assert_eq!(LIMIT.ceiling(0, 0, users), 240 * MIB);
+        assert_eq!(LIMIT.ceiling(900 * MIB, 0, users), 40 * MIB);
         assert!(!LIMIT.is_full(320 * MIB, 100 * MIB));
         assert!(LIMIT.is_full(320 * MIB, 10 * MIB));
+    }
+
+    #[test]
+    fn reads_leave_room_for_copies_after_a_large_row() {
+        let users = |has_others| LargeRowUsers {
+            has_sources: true,
+            has_converters: has_others,
+            has_dumps: has_others,
+        };
+        assert_eq!(LIMIT.ceiling(0, 0, users(false)), 176 * MIB);
+        assert_eq!(LIMIT.ceiling(0, 0, users(true)), 80 * MIB);
+        assert_eq!(LIMIT.ceiling(228 * MIB, 0, users(true)), 60 * MIB);
+    }
+
+    #[test]
+    fn the_limit_for_a_row_is_the_smallest_that_has_room_for_it() {
+        for bytes in [4 * MIB, 9 * MIB, 500 * MIB] {
+            let limit = MemoryLimit::for_rows(bytes);
+            assert_eq!(limit.large_rows(), bytes);
+            assert!(MemoryLimit(limit.0 - 1).large_rows() < bytes);
+        }
     }
 
     #[test]
@@ -328,22 +414,23 @@ mod tests {
 
     #[test]
     fn sinks_and_dump_ranges_divide_their_shares() {
-        let batches = [0, 2, 10, 1_000].map(|sinks| LIMIT.sink_batch(sinks));
-        assert_eq!(batches, [10 * MIB, 10 * MIB, 2 * MIB, MIB / 4]);
+        let batches = [0, 2, 8, 1_000].map(|sinks| LIMIT.sink_batch(sinks));
+        assert_eq!(batches, [8 * MIB, 8 * MIB, 2 * MIB, MIB / 4]);
         assert!(LIMIT.admits_dump_rows(0, 1_000 * MIB));
-        assert!(LIMIT.admits_dump_rows(30 * MIB, 10 * MIB));
-        assert!(!LIMIT.admits_dump_rows(30 * MIB, 11 * MIB));
+        assert!(LIMIT.admits_dump_rows(6 * MIB, 10 * MIB));
+        assert!(!LIMIT.admits_dump_rows(6 * MIB, 11 * MIB));
     }
 
     #[test]
     fn sources_divide_their_shares() {
-        let buffers = [0, 5, 1_000].map(|it| (LIMIT.receive_buffer(it), LIMIT.reorder_buffer(it)));
+        let buffers = [0, 4, 1_000].map(|it| (LIMIT.receive_buffer(it), LIMIT.reorder_buffer(it)));
         assert_eq!(
             buffers,
-            [(10 * MIB, 20 * MIB), (2 * MIB, 4 * MIB), (MIB / 4, MIB / 4)]
+            [(8 * MIB, 16 * MIB), (2 * MIB, 4 * MIB), (MIB / 4, MIB / 4)]
         );
-        let rows = [64, 128, 256, 512, 4_096].map(|mib| MemoryLimit(mib * MIB).row_default() / MIB);
-        assert_eq!(rows, [4, 8, 16, 32, 64]);
+        let rows =
+            [128, 256, 512, 1_088, 4_096].map(|mib| MemoryLimit(mib * MIB).row_default() / MIB);
+        assert_eq!(rows, [4, 12, 28, 64, 64]);
     }
 
     #[test]
@@ -355,7 +442,7 @@ mod tests {
         };
         assert_eq!(
             [1, 3, 5].map(|nodes| jobs.limit_min(nodes).0 / MIB),
-            [224, 128, 96]
+            [352, 208, 160]
         );
     }
 

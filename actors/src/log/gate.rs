@@ -28,7 +28,7 @@ impl Gate {
         Arc::new(View {
             log,
             with: self.limit.subscribe(),
-            wrap: |reader, limit| {
+            wrap: |reader, _, limit| {
                 Box::new(GatedReader {
                     reader,
                     limit,

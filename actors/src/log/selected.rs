@@ -22,7 +22,7 @@ pub fn selected(log: Arc<dyn ChangeLog>, tables: Vec<TablePattern>) -> Arc<dyn C
     Arc::new(View {
         log,
         with: tables,
-        wrap,
+        wrap: |reader, _, tables| wrap(reader, tables),
     })
 }
 

@@ -15,7 +15,7 @@ pub(super) struct View<T> {
     pub(super) log: Arc<dyn ChangeLog>,
     /// The argument passed to `wrap` for each reader.
     pub(super) with: T,
-    pub(super) wrap: fn(Box<dyn LogReader>, T) -> Box<dyn LogReader>,
+    pub(super) wrap: fn(Box<dyn LogReader>, Start, T) -> Box<dyn LogReader>,
 }
 
 #[async_trait]
@@ -26,7 +26,7 @@ impl<T: Clone + Debug + Send + Sync + 'static> ChangeLog for View<T> {
 
     async fn open_reader(&self, start: Start) -> Result<Box<dyn LogReader>, LogError> {
         let reader = self.log.open_reader(start).await?;
-        Ok((self.wrap)(reader, self.with.clone()))
+        Ok((self.wrap)(reader, start, self.with.clone()))
     }
 
     async fn open_throttled_reader(
@@ -35,7 +35,7 @@ impl<T: Clone + Debug + Send + Sync + 'static> ChangeLog for View<T> {
         memory: &MemoryBudget,
     ) -> Result<Box<dyn LogReader>, LogError> {
         let reader = self.log.open_throttled_reader(start, memory).await?;
-        Ok((self.wrap)(reader, self.with.clone()))
+        Ok((self.wrap)(reader, start, self.with.clone()))
     }
 
     fn tail(&self) -> watch::Receiver<Tail> {

@@ -12,7 +12,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use pgcapture_engine::memory::{EXCESS_TOLERATED, MemoryLimit, Usage, WAIT_TOLERATED};
+use pgcapture_engine::memory::{
+    EXCESS_TOLERATED, LargeRowUsers, MemoryLimit, Usage, WAIT_TOLERATED,
+};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch},
     time::Instant,
@@ -52,6 +54,7 @@ struct Inner {
     cache_count: AtomicUsize,
     streaming_readers: Arc<Semaphore>,
     searches: Semaphore,
+    replica_reads: Semaphore,
     large_rows: Arc<LargeRows>,
     captures: Arc<Captures>,
     conversions: Arc<Conversions>,
@@ -78,7 +81,7 @@ impl MemoryBudget {
         let readers = limit.streaming_readers().min(1 << 28);
         Self(Arc::new(Inner {
             limit,
-            ceiling: AtomicUsize::new(limit.ceiling(0, 0)),
+            ceiling: AtomicUsize::new(limit.ceiling(0, 0, LargeRowUsers::default())),
             reserved: AtomicUsize::new(0),
             admitted: AtomicUsize::new(0),
             is_full: AtomicBool::new(false),
@@ -90,6 +93,7 @@ impl MemoryBudget {
             cache_count: AtomicUsize::new(0),
             streaming_readers: Arc::new(Semaphore::new(readers)),
             searches: Semaphore::new(readers.max(1)),
+            replica_reads: Semaphore::new(limit.replica_reads().min(1 << 28)),
             large_rows: Arc::new(LargeRows::new(limit)),
             captures: Arc::new(Captures::new(limit)),
             conversions: Arc::new(Conversions::new(limit)),
@@ -115,7 +119,12 @@ impl MemoryBudget {
     /// if memory is short. Call this several times per second.
     pub fn enforce(&self, resident: usize) {
         let (limit, reserved) = (self.limit(), self.reserved());
-        let ceiling = limit.ceiling(resident, reserved);
+        let users = LargeRowUsers {
+            has_sources: self.0.captures.recent_rows.has_large_row(),
+            has_converters: self.0.conversions.recent_rows.has_large_row(),
+            has_dumps: self.0.large_rows.recent_rows.has_large_row(),
+        };
+        let ceiling = limit.ceiling(resident, reserved, users);
         self.0.ceiling.store(ceiling, SeqCst);
         let is_full = limit.is_full(resident, reserved);
         self.0.is_full.store(is_full, SeqCst);
@@ -210,14 +219,12 @@ impl MemoryBudget {
 
     /// Runs a search that briefly reads rows without waiting for memory. Only a few run at once.
     pub(crate) async fn limit_searches<T>(&self, search: impl Future<Output = T>) -> T {
-        let permit = self.0.searches.acquire().await;
-        let mut search = std::pin::pin!(search);
-        if let Ok(found) = tokio::time::timeout(WAIT_TOLERATED, &mut search).await {
-            return found;
-        }
-        // Its change log is unavailable, which must not hold up the searches of other ones.
-        drop(permit);
-        search.await
+        read_in_turn(&self.0.searches, search).await
+    }
+
+    /// Runs a read for a logical replica. See [`MemoryLimit::replica_reads`].
+    pub(crate) async fn limit_replica_reads<T>(&self, read: impl Future<Output = T>) -> T {
+        read_in_turn(&self.0.replica_reads, read).await
     }
 
     pub(crate) fn captures(&self) -> &Arc<Captures> {
@@ -279,6 +286,17 @@ impl MemoryBudget {
         let waiters = self.0.waiters.lock();
         waiters.unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+async fn read_in_turn<T>(turns: &Semaphore, read: impl Future<Output = T>) -> T {
+    let permit = turns.acquire().await;
+    let mut read = std::pin::pin!(read);
+    if let Ok(found) = tokio::time::timeout(WAIT_TOLERATED, &mut read).await {
+        return found;
+    }
+    // Its change log is unavailable, which must not hold up the reads of other ones.
+    drop(permit);
+    read.await
 }
 
 /// Bytes that count against the budget until this is dropped.
@@ -350,11 +368,12 @@ impl<T> AsRef<[u8]> for Guarded<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
+    use std::{pin::pin, time::Duration};
 
     use futures_util::FutureExt as _;
 
     use super::*;
+    use crate::memory::Converter;
 
     /// Reads may use 900 of these bytes.
     const LIMIT: MemoryLimit = MemoryLimit(1_600);
@@ -396,6 +415,33 @@ mod tests {
         drop(oversized);
         drop(small.now_or_never().unwrap());
         assert_eq!(budget.reserved(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_row_in_capture_a_conversion_or_a_dump_leaves_less_for_reads() {
+        const MIB: usize = 1 << 20;
+        let budget = MemoryBudget::new(MemoryLimit(256 * MIB));
+        let _reads = budget.charge(170 * MIB);
+        let is_exhausted = || {
+            budget.enforce(180 * MIB);
+            budget.is_exhausted()
+        };
+        let assert_exhausted_for_a_minute = async || {
+            assert!(is_exhausted());
+            tokio::time::sleep(Duration::from_mins(1)).await;
+            assert!(!is_exhausted());
+        };
+        drop(budget.captures().share().message_turn(MIB).await);
+        assert!(!is_exhausted());
+        drop(budget.captures().share().message_turn(3 * MIB).await);
+        assert_exhausted_for_a_minute().await;
+        let wal_turn = budget.captures().share().wal_turn().await;
+        wal_turn.record_large_row(3 * MIB);
+        assert_exhausted_for_a_minute().await;
+        drop(budget.conversions().permit(3 * MIB, Converter::default));
+        assert_exhausted_for_a_minute().await;
+        assert!(budget.large_rows().range_quota().admit(3 * MIB));
+        assert_exhausted_for_a_minute().await;
     }
 
     #[tokio::test]

@@ -18,12 +18,13 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::units::units_of;
+use super::{recent_rows::RecentRows, units::units_of};
 
 /// The sources of one node.
 #[derive(Debug)]
 pub(crate) struct Captures {
     limit: MemoryLimit,
+    pub(super) recent_rows: RecentRows,
     source_count: AtomicUsize,
     room: Arc<Semaphore>,
     next_id: AtomicU64,
@@ -51,8 +52,9 @@ impl Captures {
     pub(super) fn new(limit: MemoryLimit) -> Self {
         Self {
             limit,
+            recent_rows: RecentRows::default(),
             source_count: AtomicUsize::new(0),
-            room: Arc::new(Semaphore::new(units_of(limit.large_rows()) as usize)),
+            room: Arc::new(Semaphore::new(units_of(limit.captured_rows()) as usize)),
             next_id: AtomicU64::new(0),
             turns: Mutex::default(),
         }
@@ -76,7 +78,8 @@ impl Captures {
     }
 
     async fn take_turn(self: Arc<Self>, bytes: usize, row_bytes: usize) -> CaptureTurn {
-        let units = units_of(bytes.min(self.limit.large_rows()));
+        self.recent_rows.record(self.limit, row_bytes);
+        let units = units_of(bytes.min(self.limit.captured_rows()));
         let mut acquire = pin!(Arc::clone(&self.room).acquire_many_owned(units));
         let permit = match timeout(WAIT_TOLERATED, &mut acquire).await {
             Ok(permit) => permit,
@@ -171,6 +174,7 @@ pub(crate) struct CaptureTurn {
 impl CaptureTurn {
     /// Records that the source now holds a large row.
     pub(crate) fn record_large_row(&self, bytes: usize) {
+        self.captures.recent_rows.record(self.captures.limit, bytes);
         if let Some(holder) = self.captures.turns().get_mut(&self.id) {
             holder.row_bytes = bytes;
         }
@@ -199,7 +203,7 @@ mod tests {
 
     /// 16 MiB of large rows fit.
     fn captures() -> Arc<Captures> {
-        Arc::new(Captures::new(MemoryLimit(128 * MIB)))
+        Arc::new(Captures::new(MemoryLimit(192 * MIB)))
     }
 
     #[test]
@@ -217,7 +221,7 @@ mod tests {
         let blocked = captures.share().message_turn(16 * MIB).await;
         let mut next = pin!(captures.share().message_turn(MIB));
         assert!(timeout(WAIT, &mut next).await.is_err());
-        captures.revoke_turns(128 * MIB);
+        captures.revoke_turns(192 * MIB);
         assert!(timeout(WAIT, &mut next).await.is_err());
         captures.revoke_turns(64 * MIB);
         assert!(timeout(WAIT, &mut next).await.is_ok());
@@ -231,7 +235,7 @@ mod tests {
         let (small, large) = (share.wal_turn().await, share.wal_turn().await);
         large.record_large_row(MIB);
         assert!(timeout(WAIT, share.wal_turn()).await.is_err());
-        captures.revoke_turns(128 * MIB);
+        captures.revoke_turns(192 * MIB);
         assert!(small.is_revoked() && !large.is_revoked());
         assert!(timeout(WAIT, share.wal_turn()).await.is_ok());
     }

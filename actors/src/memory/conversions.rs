@@ -18,7 +18,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::units::units_of;
+use super::{recent_rows::RecentRows, units::units_of};
 use crate::supervise::{Task, TaskKind, spawn};
 
 /// How long an evicted converter has to drop its rows, before its room is reused regardless.
@@ -63,6 +63,7 @@ async fn next_eviction(mut evictions: watch::Receiver<()>) {
 #[derive(Debug)]
 pub(crate) struct Conversions {
     limit: MemoryLimit,
+    pub(super) recent_rows: RecentRows,
     all: Room,
     /// Converters with recent evictions need room here too.
     slow: Room,
@@ -98,6 +99,10 @@ impl Room {
         }
     }
 
+    fn has_free(&self, units: u32) -> bool {
+        self.semaphore.available_permits() >= units.min(self.units) as usize
+    }
+
     /// Never returns `None`, because the semaphore is never closed.
     async fn enter(&self, units: u32) -> Option<SemaphorePermit<'_>> {
         let units = units.min(self.units);
@@ -119,6 +124,7 @@ impl Conversions {
     pub(super) fn new(limit: MemoryLimit) -> Self {
         Self {
             limit,
+            recent_rows: RecentRows::default(),
             all: Room::new(limit.large_rows()),
             slow: Room::new(limit.large_rows() / 2),
             resident: watch::Sender::default(),
@@ -139,12 +145,14 @@ impl Conversions {
         if bytes <= self.limit.large_batch() {
             return None;
         }
+        self.recent_rows.record(self.limit, bytes);
         let (converter, (grant, granted)) = (converter(), oneshot::channel());
         let evictions = converter.evictions.subscribe();
         // A task holds the room, so that it is released even if the permit's owner is not polled.
         let bytes = bytes << u8::from(converter.is_heavy);
         let turn = Arc::clone(self).take_turn(bytes, converter, grant);
         Some(ConversionPermit {
+            had_room: self.all.has_free(units_of(bytes)),
             granted,
             evictions,
             _task: spawn(TaskKind::Heap, "large row", turn),
@@ -218,6 +226,7 @@ impl Conversions {
 /// Completes when a large batch may be converted. Keep it until the batch is written.
 #[derive(Debug)]
 pub struct ConversionPermit {
+    had_room: bool,
     granted: oneshot::Receiver<()>,
     evictions: watch::Receiver<()>,
     _task: Task<()>,
@@ -227,6 +236,11 @@ impl ConversionPermit {
     /// Keeps the permit until its converter is evicted.
     pub async fn hold(self) {
         next_eviction(self.evictions.clone()).await;
+    }
+
+    /// Returns whether there was room when the permit was requested, so that it will probably be granted at once.
+    pub(crate) const fn had_room(&self) -> bool {
+        self.had_room
     }
 
     pub(crate) fn is_revoked(&self) -> bool {
@@ -255,9 +269,9 @@ mod tests {
     const MOMENT: Duration = Duration::from_millis(10);
     const HOUR: Duration = Duration::from_hours(1);
 
-    /// Rows above 1 MiB are large, and 16 MiB of them fit.
+    /// Rows above 2.5 MiB are large, and 16 MiB of them fit.
     fn conversions() -> Arc<Conversions> {
-        Arc::new(Conversions::new(MemoryLimit(128 * MIB)))
+        Arc::new(Conversions::new(MemoryLimit(320 * MIB)))
     }
 
     fn permit(conversions: &Arc<Conversions>, mib: usize, name: &str) -> ConversionPermit {
@@ -314,9 +328,9 @@ mod tests {
         assert!(is_granted(&mut a).await);
         let mut c = permit(&conversions, 16, "c");
         assert!(!is_granted(&mut c).await);
-        conversions.record_resident(100 * MIB);
+        conversions.record_resident(280 * MIB);
         assert!(!is_granted(&mut c).await);
-        conversions.record_resident(70 * MIB);
+        conversions.record_resident(260 * MIB);
         assert!(is_granted(&mut c).await && !a.is_revoked());
         drop(c);
 

@@ -10,10 +10,13 @@ use std::sync::{
 
 use pgcapture_engine::memory::MemoryLimit;
 
+use super::recent_rows::RecentRows;
+
 /// The large rows of one node's dump ranges.
 #[derive(Debug)]
 pub(crate) struct LargeRows {
     limit: MemoryLimit,
+    pub(super) recent_rows: RecentRows,
     dumps: Mutex<DumpRows>,
 }
 
@@ -29,6 +32,7 @@ impl LargeRows {
     pub(super) fn new(limit: MemoryLimit) -> Self {
         Self {
             limit,
+            recent_rows: RecentRows::default(),
             dumps: Mutex::default(),
         }
     }
@@ -67,6 +71,7 @@ impl RangeQuota {
     /// wait, because the ranges that have the room may be waiting for it to be delivered first.
     pub(crate) fn admit(&self, bytes: usize) -> bool {
         let Quota { rows, bytes: own } = &*self.0;
+        rows.recent_rows.record(rows.limit, bytes);
         if bytes <= rows.limit.large_batch().max(own.load(Relaxed)) {
             return true;
         }
@@ -98,9 +103,9 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// Rows above 1 MiB are large, and 16 MiB of them fit.
+    /// Rows above 2.5 MiB are large, and 16 MiB of them fit.
     fn rows() -> Arc<LargeRows> {
-        Arc::new(LargeRows::new(MemoryLimit(128 * MIB)))
+        Arc::new(LargeRows::new(MemoryLimit(320 * MIB)))
     }
 
     #[test]
@@ -109,7 +114,7 @@ mod tests {
         let (first, second) = (rows.range_quota(), rows.range_quota());
         assert!(first.admit(5 * MIB) && rows.has_room_for_range());
         assert!(first.admit(100 * MIB) && !rows.has_room_for_range());
-        assert!(second.admit(MIB) && !second.admit(2 * MIB));
+        assert!(second.admit(2 * MIB) && !second.admit(3 * MIB));
         drop(first);
         assert!(rows.has_room_for_range() && second.admit(100 * MIB));
     }

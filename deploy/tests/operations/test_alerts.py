@@ -301,13 +301,13 @@ def test_a_disk_that_fills_up(site: Site) -> None:
 
 def test_consumers_that_stall_on_large_rows(site: Site) -> None:
     cluster, node = site.single, site.single.nodes[0]
-    node.restart("--set=limits.memory=64MiB", "--set=limits.max_row=8MiB", "--set=log.retention.size=1GiB")
+    node.restart("--set=limits.memory=128MiB", "--set=limits.max_row=8MiB", "--set=log.retention.size=1GiB")
     with captured(site, cluster, "bulky") as source, ExitStack() as consumers:
         # Consumers at the same position would share their rows, so each starts at another one.
         starts = []
-        for _ in range(6):
+        for _ in range(10):
             starts.append(source.sql("SELECT pg_current_wal_lsn()::text")[0][0])
-            source.insert(size=5_000_000)
+            source.insert(size=8_000_000)
         cluster.run("source", "show", source.name, "--until=caught-up")
         site.prometheus.wait_for_evaluations()
         for number, start in enumerate(starts):

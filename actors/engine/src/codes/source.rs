@@ -332,7 +332,7 @@ pub const MESSAGE_TOO_LARGE: ErrorCode = ErrorCode {
     text: "A row in the stream is larger than the configured limit. Skipping it would leave a gap, so the \
            source stops.",
     next: "Raise limits.max_row in the node's configuration, with limits.memory at least 16 times as \
-           large, and restart the node.",
+           large plus 64 MiB, and restart the node.",
 };
 
 pub const PROTOCOL_BROKEN: ErrorCode = ErrorCode {
@@ -532,7 +532,7 @@ pub const ROW_TOO_LARGE: ErrorCode = ErrorCode {
            change is skipped, and PostgreSQL retains the WAL. With REPLICA IDENTITY FULL, the size of an \
            update includes the old row.",
     next: "Raise limits.max_row in the node's configuration above the size in the message, with \
-           limits.memory at least 16 times as large, and restart the node: nothing is lost.",
+           limits.memory at least 16 times as large plus 64 MiB, and restart the node: nothing is lost.",
 };
 
 pub const TEXT_NOT_UTF8: ErrorCode = ErrorCode {

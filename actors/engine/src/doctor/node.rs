@@ -9,7 +9,7 @@ use super::{
     finding::{Finding, or_passed},
     server::CLOCK_SKEW_MAX,
 };
-use crate::{codes, memory::ROWS_PER_LIMIT, units::human_bytes};
+use crate::{codes, memory::MemoryLimit, units::human_bytes};
 
 /// File systems that are unfit for a change log, by their `statfs` type.
 const UNFIT_FILE_SYSTEMS: [(u32, &str); 6] = [
@@ -233,7 +233,8 @@ fn limits(limits: Limits) -> Vec<Finding> {
 }
 
 fn oversized_rows(memory: u64, row_bytes_max: u64) -> Option<Finding> {
-    let needed = row_bytes_max.saturating_mul(ROWS_PER_LIMIT as u64);
+    let needed =
+        MemoryLimit::for_rows(usize::try_from(row_bytes_max).unwrap_or(usize::MAX)).0 as u64;
     (needed > memory).then(|| {
         let [row, memory, needed] = [row_bytes_max, memory, needed].map(human_bytes);
         Finding::warning(format!(

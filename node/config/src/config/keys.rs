@@ -169,7 +169,7 @@ pub struct Auth {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Limits {
     /// Limit on the node's resident memory; default: 75 % of its cgroup's limit, or of the machine's
-    /// memory. At the limit, consumers wait and stalled sessions are ended. At least `64MiB`.
+    /// memory. At the limit, consumers wait and stalled sessions are ended. At least `128MiB`.
     pub memory: Option<Size>,
     /// Maximum number of concurrently connected consumers.
     pub sessions: u32,
@@ -187,7 +187,7 @@ pub struct Limits {
     /// The consumer then gets an error and reconnects. From `1s` to `10m`.
     pub open_timeout: Span,
     /// Maximum row size, including the old row of an update. A larger row halts its source with an error.
-    /// The default is lower if `limits.memory` is below 1 GiB. With a higher value, a large row can exceed
+    /// The default is lower if `limits.memory` is below `1088MiB`. With a higher value, a large row can exceed
     /// the memory limit.
     pub max_row: Size,
 }
@@ -227,7 +227,7 @@ pub struct Log {
     /// Size of a segment file. The first segments of a change log are smaller, starting at 1 MiB.
     pub segment: Size,
     /// Maximum bytes accepted but not yet durable. At this limit the publisher waits. All sources
-    /// together use at most a sixteenth of `limits.memory`.
+    /// together use less than a sixteenth of `limits.memory`.
     pub queue: Size,
     /// Compress new segments with LZ4. Sizes on disk, including the retention limit, count compressed bytes.
     pub compress: bool,

@@ -5,6 +5,7 @@
 //! sets the number of consumers that catch up.
 
 mod large_rows;
+mod mixed;
 mod sinks;
 mod sources;
 
@@ -56,13 +57,19 @@ fn limits() -> String {
     format!("[limits]\nmemory = \"{}MiB\"", limit_mib())
 }
 
+/// The default of `limits.max_row`.
+fn row_bytes_max() -> u64 {
+    ((limit_mib() - 64) << 20) / 16
+}
+
 /// Allows larger rows than the default does.
 fn limits_with_rows_of(mib: u64) -> String {
     format!("{}\nmax_row = \"{mib}MiB\"", limits())
 }
 
+/// At the smaller size, the tests' rows exceed the default of `limits.max_row`.
 fn limited() -> NodeSetup {
-    Node::setup(PROGRAM).config(&limits())
+    Node::setup(PROGRAM).config(&sized(limits_with_rows_of(8), limits()))
 }
 
 /// Returns the ids of the rows, and the bytes of each.

@@ -16,7 +16,6 @@ use crate::{
 
 #[tokio::test(flavor = "multi_thread")]
 async fn logical_replicas_take_turns_at_large_rows_while_most_are_locked() -> Result<()> {
-    // Rows above 1/16 of the limit would have to wait for the locked replicas.
     let (replicas, row_bytes) = sized((3, 7_000_000), (12, 10_000_000));
     let (ids, _) = backlog();
     let (harness, copies) = tokio::try_join!(captured_by(limited()), Server::start())?;
@@ -36,7 +35,7 @@ async fn logical_replicas_take_turns_at_large_rows_while_most_are_locked() -> Re
     }
     let node = &harness.node;
     run_each(node, locked.len(), "replica resume NAME").await?;
-    let is_room_taken = "SELECT count(*) >= 2 FROM pg_locks WHERE NOT granted";
+    let is_room_taken = "SELECT count(*) >= 1 FROM pg_locks WHERE NOT granted";
     copies.until(is_room_taken, "t").await?;
     node.run(&format!("replica resume n{}", locked.len()))
         .await?;

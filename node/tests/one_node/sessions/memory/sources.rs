@@ -2,7 +2,9 @@
 
 use pgcapture_harness::{Harness, Node, Result, Server};
 
-use super::{assert_within_limit, limit_mib, limited, read_until, run_each, sized};
+use super::{
+    assert_within_limit, limit_mib, limited, limits, read_until, row_bytes_max, run_each, sized,
+};
 use crate::{PROGRAM, T, support::setups::captured_by};
 
 /// Restarts a node whose sources all have the rows of `fill` as their backlog.
@@ -58,9 +60,9 @@ async fn wal_readers_share_the_memory_for_open_transactions() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_row_that_cannot_fit_halts_its_source_until_the_limit_is_raised() -> Result<()> {
-    let mut harness = captured_by(limited()).await?;
+    let mut harness = captured_by(Node::setup(PROGRAM).config(&limits())).await?;
     harness.node.run("source set shop --reader log").await?;
-    let bytes = (limit_mib() << 20) / 16 + 1;
+    let bytes = row_bytes_max() + 1;
     harness
         .server
         .sql(&format!("INSERT INTO t VALUES (1, repeat('x', {bytes}))"))
@@ -82,17 +84,16 @@ async fn a_row_that_cannot_fit_halts_its_source_until_the_limit_is_raised() -> R
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_job_that_does_not_fit_is_rejected() -> Result<()> {
-    let mut harness =
-        captured_by(Node::setup(PROGRAM).config("[limits]\nmemory = \"64MiB\"")).await?;
-    let copies = Server::start().await?;
-    for name in ["n0", "n1", "n2", "n3"] {
-        copies.sql(&format!("CREATE DATABASE {name}")).await?;
-        harness.node.set(&name.to_uppercase(), &copies.url(name));
+    let node = Node::setup(PROGRAM).config("[limits]\nmemory = \"128MiB\"");
+    let (harness, copies) = tokio::try_join!(captured_by(node), Server::start())?;
+    let add = |number| {
+        let url = copies.url(&format!("n{number}"));
+        format!("replica add n{number} --source shop --follow --url {url}")
+    };
+    for number in 0..6 {
+        copies.sql(&format!("CREATE DATABASE n{number}")).await?;
     }
-    let add = "replica add n0 --source shop --follow --url $N0
-               replica add n1 --source shop --follow --url $N1
-               replica add n2 --source shop --follow --url $N2
-               replica add n3 --source shop --follow --url $N3 # 3: PGC-N22 … 66
-               replica add n2 --source shop --follow --url $N2";
-    harness.node.run(add).await.map(drop)
+    let fitting = Vec::from_iter((0..5).map(add)).join("\n");
+    let lines = format!("{fitting}\n{} # 3: PGC-N22 … 139\n{}", add(5), add(2));
+    harness.node.run(&lines).await.map(drop)
 }
