@@ -331,8 +331,8 @@ pub const MESSAGE_TOO_LARGE: ErrorCode = ErrorCode {
     title: "a change is larger than the limit",
     text: "A row in the stream is larger than the configured limit. Skipping it would leave a gap, so the \
            source stops.",
-    next: "Raise limits.max_row in the node's configuration, with limits.memory at least 16 times as \
-           large plus 64 MiB, and restart the node.",
+    next: "Raise limits.memory in the node's configuration to 64 MiB plus 16 times the row's size. Raise \
+           limits.max_row too, if it is set or the row exceeds 64 MiB. Then restart the node.",
 };
 
 pub const PROTOCOL_BROKEN: ErrorCode = ErrorCode {
@@ -531,8 +531,8 @@ pub const ROW_TOO_LARGE: ErrorCode = ErrorCode {
     text: "A row (or logical message) exceeds the source's size limit. The source stops before that row: no \
            change is skipped, and PostgreSQL retains the WAL. With REPLICA IDENTITY FULL, the size of an \
            update includes the old row.",
-    next: "Raise limits.max_row in the node's configuration above the size in the message, with \
-           limits.memory at least 16 times as large plus 64 MiB, and restart the node: nothing is lost.",
+    next: "Raise limits.memory in the node's configuration to 64 MiB plus 16 times the row's size. Raise \
+           limits.max_row too, if it is set or the row exceeds 64 MiB. Then restart the node: nothing is lost.",
 };
 
 pub const TEXT_NOT_UTF8: ErrorCode = ErrorCode {

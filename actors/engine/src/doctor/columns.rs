@@ -86,7 +86,7 @@ pub(super) fn row_size(spec: &SourceSpec, facts: &SourceFacts) -> Fact<Vec<Findi
          row above the limit halts the source"
     ))
     .code(&source::ROW_TOO_LARGE)
-    .next("raise limits.max_row above the largest row")
+    .next("raise limits.max_row above the largest row, and limits.memory to 64 MiB plus 16 times that")
     .if_any(names(facts, is_large)?);
     let evidence = format!("every table's average row is far below limits.max_row ({limit})");
     Ok(or_passed([finding], evidence))
