@@ -216,6 +216,8 @@ mod tests {
         log::batch::{BatchBuilder, EntryKind},
         lsn::{Lsn, PgTime},
     };
+    use pgcapture_proto::pgcapture::{Change, Message, message::Type};
+    use prost::Message as _;
 
     use super::*;
     use crate::{
@@ -231,11 +233,18 @@ mod tests {
         let log: Arc<dyn ChangeLog> = MemoryLog::new(MemoryLogOptions::default());
         let mut writer = log.open_writer(Epoch(1)).await.unwrap();
         for (bytes, lsn) in row_sizes.iter().zip(1..) {
+            let change = Change {
+                table: "t".repeat(*bytes),
+                ..Change::default()
+            };
+            let message = Message {
+                r#type: Some(Type::Change(change)),
+            };
             let mut batch = BatchBuilder::default();
             batch.push(
                 Checkpoint::new(Lsn(lsn), 0),
                 EntryKind::Change,
-                &vec![0; *bytes],
+                &message.encode_to_vec(),
             );
             writer
                 .append(batch.finish(Lsn(lsn + 1), PgTime(1)))
