@@ -183,8 +183,8 @@ impl Confirmation {
         // The slot can be past the proved position if the change log used to be the source of
         // truth. Always attest in that case, or another node would see a gap.
         let is_needed = proved < self.confirmed || consumed.bytes_since(proved) >= ATTEST_BYTES;
-        // Without subscriptions nobody has read the last entries. The slot keeps a small amount of
-        // them for a first consumer, in case this node fails.
+        // Without subscriptions, the last entries are unread. The slot retains up to `ATTEST_BYTES`
+        // of their WAL for a first consumer, in case this node fails.
         let keeps_unread =
             low_watermark.is_none() && durable.previous.is_some_and(|last| last.lsn >= proved);
         let has_stood_still = self.standstill_at(now) >= self.standstill_max;
