@@ -15,6 +15,7 @@ mod catalog;
 mod check;
 mod client;
 mod config;
+mod insert;
 mod layout;
 mod position;
 mod reconcile;

@@ -6,6 +6,7 @@
 
 mod column;
 mod commit;
+mod content;
 mod encode;
 mod field;
 mod layout;
@@ -85,7 +86,10 @@ impl Files {
             Arc::new(Directory::new(url)?)
         };
         let strings = strings.unwrap_or_default();
-        let encoding = Arc::new(Encoding { target, strings });
+        let encoding = Arc::new(Encoding {
+            target: Arc::new(target),
+            strings,
+        });
         Ok(Self { store, encoding })
     }
 }

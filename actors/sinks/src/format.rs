@@ -3,10 +3,14 @@
 mod debezium;
 mod encoder;
 pub(crate) mod json;
+mod output;
 
 use pgcapture_engine::sink::settings::Format;
 
-pub use self::encoder::{Encoder, Unencodable};
+pub use self::{
+    encoder::{Encoder, Unencodable},
+    output::Output,
+};
 use crate::sink::Target;
 
 /// Returns the encoder for a target's format. `prefix` is Debezium's `topic.prefix`.

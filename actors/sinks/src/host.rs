@@ -40,6 +40,11 @@ pub trait Host: Access {
         usize::MAX
     }
 
+    /// Returns the most bytes of a batch that may be in memory in the target's format.
+    fn output_bytes_max(&self) -> usize {
+        self.batch_bytes_max().saturating_mul(4)
+    }
+
     /// Returns the user-defined types of the source's database.
     async fn types(&self) -> Result<Vec<TypeLayout>, SinkError>;
 

@@ -123,6 +123,10 @@ pub trait Sink: Send {
     /// runner opens the target again, and repeats the same batch unless the position shows that it
     /// was written. The future can also be dropped at any time, together with the sink.
     async fn write(&mut self, batch: &Arc<Batch>) -> Result<(), WriteError>;
+
+    /// Limits the encoded rows that later writes keep in memory. A sink that always sends its rows in
+    /// requests of a limited size need not implement this.
+    fn limit_output(&mut self, _bytes_max: usize) {}
 }
 
 #[derive(Debug, PartialEq, Eq)]

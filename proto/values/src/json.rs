@@ -16,20 +16,48 @@ use crate::{
     value::Value,
 };
 
+/// The size of the pieces in which a long value is written, before it is escaped.
+const PIECE_BYTES: usize = 32 << 10;
+
 /// Appends `value` as JSON.
 pub fn write(types: &Types, value: Value<'_>, out: &mut String) {
+    write_in_pieces(types, value, out, &mut |_| ());
+}
+
+/// Like [`write()`], but calls `flush` after each element of an array and each piece of a long string.
+/// `flush` may remove text from the buffer, which JSON can make many times larger than the value.
+pub fn write_in_pieces(
+    types: &Types,
+    value: Value<'_>,
+    out: &mut String,
+    flush: &mut impl FnMut(&mut String),
+) {
     if let Value::Text(text) = value {
-        write_string(text, out);
+        write_string_in_pieces(text, out, flush);
     } else if let Value::Bytea(bytes) = value {
         out.push_str("\"\\\\x");
-        hex(bytes, out);
+        for piece in bytes.chunks(PIECE_BYTES) {
+            hex(piece, out);
+            flush(out);
+        }
         out.push('"');
+    } else if let Value::Array(array) = value {
+        out.push('[');
+        for (at, item) in Value::items(types, array).enumerate() {
+            out.push_str(if at == 0 { "" } else { "," });
+            write_in_pieces(types, item, out, flush);
+            flush(out);
+        }
+        out.push(']');
     } else if let Value::Other { oid, bytes } = value {
-        let start = out.len();
-        if text::write_other(types, oid, bytes, out) {
-            quote_since(out, start);
+        let (start, mut text) = (out.len(), String::new());
+        let is_long = bytes.len() > PIECE_BYTES;
+        if !text::write_other(types, oid, bytes, if is_long { &mut text } else { out }) {
+            write_in_pieces(types, Value::Bytea(bytes), out, flush);
+        } else if is_long {
+            write_string_in_pieces(&text, out, flush);
         } else {
-            write(types, Value::Bytea(bytes), out);
+            quote_since(out, start);
         }
     } else {
         let start = out.len();
@@ -49,14 +77,7 @@ pub fn write_unquoted(types: &Types, value: Value<'_>, out: &mut String) {
         Value::Date(days) => times::date(days, Style::Iso8601, out),
         Value::Timestamp(micros) => times::timestamp(micros, false, Style::Iso8601, out),
         Value::TimestampTz(micros) => times::timestamp(micros, true, Style::Iso8601, out),
-        Value::Array(array) => {
-            out.push('[');
-            for (at, item) in Value::items(types, array).enumerate() {
-                out.push_str(if at == 0 { "" } else { "," });
-                write(types, item, out);
-            }
-            out.push(']');
-        }
+        Value::Array(_) => write(types, value, out),
         Value::Int2(_)
         | Value::Int4(_)
         | Value::Int8(_)
@@ -100,6 +121,30 @@ const fn is_string(value: Value<'_>) -> bool {
 /// Appends `text` as a JSON string.
 pub fn write_string(text: &str, out: &mut String) {
     out.push('"');
+    write_escaped(text, out);
+    out.push('"');
+}
+
+/// Like [`write_string`], but calls `flush` after each of the text's [`pieces`].
+pub fn write_string_in_pieces(text: &str, out: &mut String, flush: &mut impl FnMut(&mut String)) {
+    out.push('"');
+    for piece in pieces(text) {
+        write_escaped(piece, out);
+        flush(out);
+    }
+    out.push('"');
+}
+
+/// Splits a text between characters into pieces of at most 32 KiB.
+pub fn pieces(mut text: &str) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        let (piece, rest) = text.split_at(text.floor_char_boundary(PIECE_BYTES));
+        text = rest;
+        (!piece.is_empty()).then_some(piece)
+    })
+}
+
+fn write_escaped(text: &str, out: &mut String) {
     let mut rest = text;
     let is_plain = !has_escapes(text);
     while !is_plain && let Some(at) = rest.bytes().position(needs_escape) {
@@ -112,7 +157,6 @@ pub fn write_string(text: &str, out: &mut String) {
         rest = after.as_str();
     }
     out.push_str(rest);
-    out.push('"');
 }
 
 /// Turns the text from `start` on into a JSON string.
@@ -313,6 +357,51 @@ mod tests {
             &mut out,
         );
         assert_eq!(out.len(), (64 << 20) + 5);
+    }
+
+    #[test]
+    fn long_values_are_flushed_in_small_pieces() {
+        let text = "\u{1}é€😀\"".repeat(100_000);
+        let mut numbers: Vec<u8> = [1_i32, 0, 1700, 50, 1].map(i32::to_be_bytes).concat();
+        for _ in 0..50 {
+            // 1e40000, in 10 bytes.
+            numbers.extend([0, 10, 1, 10_000, 0, 0, 1].map(u16::to_be_bytes).concat());
+        }
+        let mut types = Types::default();
+        types.add_layouts([TypeLayout {
+            oid: 16_400,
+            kind: "c".to_owned(),
+            ..TypeLayout::default()
+        }]);
+        let member = "\u{1}".repeat(200_000);
+        let header = [1, 25, 200_000_u32].map(u32::to_be_bytes).concat();
+        let number = format!("1{}", "0".repeat(40_000));
+        for (oid, bytes, wanted) in [
+            (25, text.clone().into_bytes(), json!(text)),
+            (
+                17,
+                vec![0xAB; 500_000],
+                json!(format!("\\x{}", "ab".repeat(500_000))),
+            ),
+            (1231, numbers, json!(vec![number; 50])),
+            (
+                16_400,
+                [&header, member.as_bytes()].concat(),
+                json!(format!("({member})")),
+            ),
+        ] {
+            let (mut out, mut all) = (String::new(), String::new());
+            let mut flush = |piece: &mut String| {
+                assert!(piece.len() < 7 * PIECE_BYTES, "{oid}");
+                all.push_str(piece);
+                piece.clear();
+            };
+            let value = Value::decode(&types, oid, &bytes);
+            write_in_pieces(&types, value, &mut out, &mut flush);
+            flush(&mut out);
+            let parsed: serde_json::Value = serde_json::from_str(&all).unwrap();
+            assert!(parsed == wanted, "{oid}");
+        }
     }
 
     #[test]

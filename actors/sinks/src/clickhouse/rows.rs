@@ -55,6 +55,9 @@ pub(super) struct Encoded {
     pub(super) rejected: Vec<(usize, String)>,
     /// The slots that got NULL and are not nullable. If there are any, `bytes` is invalid.
     pub(super) null_slots: BTreeSet<u32>,
+    /// The event counts of the parts that did not fit in memory. If there are any, `bytes` has only
+    /// the rows after them.
+    pub(super) dropped_parts: Vec<usize>,
 }
 
 #[derive(Debug)]
@@ -115,13 +118,15 @@ impl Binding {
         }
     }
 
-    /// Encodes the events at `indexes`. `nonce` must be random.
+    /// Encodes the events at `indexes`. `nonce` must be random. Whenever the rows exceed `bytes_max`,
+    /// drops them as one of [`Encoded::dropped_parts`].
     pub(super) fn encode(
         &self,
         events: &[Event],
         indexes: &[usize],
         years: Years,
         nonce: u64,
+        bytes_max: usize,
     ) -> Encoded {
         let mut encoder = RowEncoder {
             binding: self,
@@ -131,7 +136,8 @@ impl Binding {
                 ..Encoded::default()
             },
         };
-        for &index in indexes {
+        let mut part_start = 0;
+        for (position, &index) in indexes.iter().enumerate() {
             let Some(Event {
                 version,
                 body: Body::Row(row),
@@ -140,6 +146,14 @@ impl Binding {
             else {
                 continue;
             };
+            let continues_key_change = row.is_key_change && row.operation != Operation::Delete;
+            if encoder.out.bytes.len() - self.header.len() > bytes_max && !continues_key_change {
+                encoder.out.dropped_parts.push(position - part_start);
+                encoder.out.bytes.truncate(self.header.len());
+                encoder.out.rows.clear();
+                encoder.out.unchanged.clear();
+                part_start = position;
+            }
             let lengths = (encoder.out.bytes.len(), encoder.out.unchanged.len());
             let result = match self.layout.is_log() {
                 true => encoder.log_entries(row, *version, nonce.wrapping_add(index as u64)),

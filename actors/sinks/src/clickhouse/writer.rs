@@ -6,10 +6,8 @@ use std::{
 };
 
 use async_trait::async_trait;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use pgcapture_engine::{
     checkpoint::Checkpoint,
-    codes::sink,
     dump::TableName,
     sink::{
         error::SinkError,
@@ -21,32 +19,20 @@ use pgcapture_engine::{
 use super::{
     catalog::{self, Catalog},
     check,
-    client::{self, Client},
+    client::Client,
     config::Config,
+    insert::{self, INCOMPLETE, Inserter, TableRows},
     layout::{Layout, snapshot_prefix},
     position::{self, Claim},
     reconcile::{Context, has_same_key, reconcile},
-    rows::{self, Binding, Encoded, ROW_BYTES_MAX},
-    sql, unchanged,
+    rows::{self, Binding, Encoded},
+    sql,
     value::Years,
 };
 use crate::{
-    blocking::blocking,
     clock,
     sink::{Opened, Repairs, Sink, WriteError},
 };
-
-/// How many tables of a batch are inserted concurrently.
-const INSERTS_MAX: usize = 4;
-
-/// The most rows that one query reads for their unchanged values.
-const LOOKUP_KEYS_MAX: usize = 16_384;
-
-/// Limits the rows that are read for their unchanged values, and the completed rows of one insert.
-const FILL_BYTES_MAX: usize = 32 << 20;
-
-const INCOMPLETE: &str = "an update has an unchanged TOASTed value, and the target lacks the row; \
-                          if this recurs, set the table to REPLICA IDENTITY FULL";
 
 struct Writer {
     client: Client,
@@ -57,6 +43,7 @@ struct Writer {
     repairs: Arc<dyn Repairs>,
     /// The latest schema of each table in `catalog`.
     bindings: HashMap<TableName, Arc<Binding>>,
+    output_bytes_max: usize,
 }
 
 pub(super) async fn open(
@@ -96,6 +83,7 @@ pub(super) async fn open(
             catalog,
             repairs,
             bindings,
+            output_bytes_max: usize::MAX,
         }),
         position,
         stores_position: true,
@@ -122,11 +110,14 @@ impl Sink for Writer {
                 Body::DumpEnd(name) => self.end_dump(name, event.version).await?,
             }
         }
-        let mut tables = Vec::new();
+        // The other half is for the rows that are read for their unchanged values.
+        let (mut tables, bytes_max) = (Vec::new(), self.output_bytes_max / 2);
+        let mut room = bytes_max;
         for indexes in rows_by_table(batch) {
-            if let Some((binding, mut encoded)) = self.encode(batch, indexes.into()).await? {
+            let indexes = Arc::from(indexes);
+            if let Some((binding, mut encoded)) = self.encode(batch, &indexes, bytes_max).await? {
                 rejected.append(&mut encoded.rejected);
-                tables.push((binding, encoded));
+                tables.push(TableRows::new(binding, &indexes, encoded, &mut room));
             }
         }
         if !rejected.is_empty() {
@@ -140,16 +131,15 @@ impl Sink for Writer {
             client: &self.client,
             database: &self.config.database,
             repairs: &*self.repairs,
+            years: self.years,
+            bytes_max,
         };
-        let inserts: Vec<_> = tables
-            .into_iter()
-            .map(|it| inserter.insert(it.0, it.1))
-            .collect();
-        stream::iter(inserts)
-            .buffer_unordered(INSERTS_MAX)
-            .try_collect::<()>()
-            .await?;
+        inserter.insert_all(batch, tables).await?;
         Ok(self.claim.store(&self.client, batch.position).await?)
+    }
+
+    fn limit_output(&mut self, bytes_max: usize) {
+        self.output_bytes_max = bytes_max;
     }
 }
 
@@ -263,7 +253,8 @@ impl Writer {
     async fn encode(
         &mut self,
         batch: &Arc<Batch>,
-        indexes: Arc<[usize]>,
+        indexes: &Arc<[usize]>,
+        bytes_max: usize,
     ) -> Result<Option<(Arc<Binding>, Encoded)>, SinkError> {
         let first = indexes.first().and_then(|index| batch.events.get(*index));
         let Some(
@@ -280,15 +271,7 @@ impl Writer {
         };
         // Each round makes at least one more column nullable.
         loop {
-            let inputs = (
-                Arc::clone(&binding),
-                Arc::clone(batch),
-                Arc::clone(&indexes),
-            );
-            let (years, nonce) = (self.years, rand::random());
-            let encoded =
-                blocking(move || inputs.0.encode(&inputs.1.events, &inputs.2, years, nonce))
-                    .await?;
+            let encoded = insert::encode(&binding, batch, indexes, self.years, bytes_max).await?;
             if encoded.null_slots.is_empty() {
                 return Ok(Some((binding, encoded)));
             }
@@ -362,90 +345,5 @@ impl Writer {
 
     async fn finds(&self, query: &str) -> Result<bool, SinkError> {
         Ok(!self.client.select::<[u8; 1]>(query).await?.is_empty())
-    }
-}
-
-struct Inserter<'a> {
-    client: &'a Client,
-    database: &'a str,
-    repairs: &'a dyn Repairs,
-}
-
-impl Inserter<'_> {
-    async fn insert(&self, binding: Arc<Binding>, encoded: Encoded) -> Result<(), SinkError> {
-        let (name, statement) = (
-            &binding.layout.name,
-            sql::insert(self.database, &binding.layout),
-        );
-        let result = match encoded.unchanged.is_empty() {
-            true => self.client.insert(&statement, encoded.bytes).await,
-            false => {
-                self.fill_and_insert(&statement, &binding, Arc::new(encoded))
-                    .await
-            }
-        };
-        result.map_err(|error| SinkError::new(error.code, format!("cannot write {name}: {error}")))
-    }
-
-    /// Inserts rows with unchanged values in steps of bounded size. Each step reads the rows of
-    /// the earlier steps from the target.
-    async fn fill_and_insert(
-        &self,
-        statement: &str,
-        binding: &Arc<Binding>,
-        encoded: Arc<Encoded>,
-    ) -> Result<(), SinkError> {
-        let (name, mut start, mut limit) = (&binding.layout.name, 0, LOOKUP_KEYS_MAX);
-        while start < encoded.rows.len() {
-            let Some(stored) = self.read_previous(binding, &encoded, start, limit).await? else {
-                limit = limit.div_ceil(4);
-                continue;
-            };
-            let step = (start, limit);
-            if stored.len() < FILL_BYTES_MAX / 4 {
-                limit = LOOKUP_KEYS_MAX.min(limit * 2);
-            }
-            let inputs = (Arc::clone(binding), Arc::clone(&encoded));
-            let filled = blocking(move || {
-                let filled = unchanged::fill(&inputs.0, &inputs.1, step, &stored, FILL_BYTES_MAX);
-                filled.ok_or_else(|| client::failure(200, None, &[], true))
-            });
-            let filled = filled.await??;
-            // A pending resync checks for incomplete rows when it ends. A new request would
-            // instead start another dump after each one, for as long as rows are updated.
-            if let Some(at) = filled
-                .incomplete_at
-                .filter(|_| !self.repairs.is_pending(name, INCOMPLETE))
-            {
-                self.repairs.request(name, INCOMPLETE, at).await?;
-            }
-            self.client.insert(statement, filled.bytes).await?;
-            start = filled.end;
-        }
-        Ok(())
-    }
-
-    /// Reads the rows that the next step needs. Returns `None` if `limit` must be lower.
-    async fn read_previous(
-        &self,
-        binding: &Binding,
-        encoded: &Encoded,
-        start: usize,
-        limit: usize,
-    ) -> Result<Option<Vec<u8>>, SinkError> {
-        let keys = unchanged::keys(encoded, start, limit);
-        if keys.is_empty() {
-            return Ok(Some(Vec::new()));
-        }
-        let query = sql::latest_rows(self.database, &binding.layout, &keys);
-        if limit > 1 {
-            return self.client.read(query, FILL_BYTES_MAX).await;
-        }
-        let too_large = || SinkError::new(&sink::INCOMPATIBLE, "a row in the target exceeds 2 GiB");
-        self.client
-            .read(query, ROW_BYTES_MAX)
-            .await?
-            .ok_or_else(too_large)
-            .map(Some)
     }
 }

@@ -14,7 +14,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use pgcapture_engine::{
     checkpoint::Checkpoint,
@@ -25,8 +24,10 @@ use pgcapture_engine::{
     },
 };
 use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
 
 use super::{
+    content::Content,
     layout::{self, MANIFESTS, STAGED},
     store::{CONCURRENCY, Store},
 };
@@ -48,11 +49,10 @@ struct Manifest {
 }
 
 /// A file to commit. The commit chooses its name.
-#[derive(Debug)]
 pub(super) struct NewFile {
     pub(super) directory: String,
     pub(super) extension: &'static str,
-    pub(super) content: Bytes,
+    pub(super) content: Content,
 }
 
 /// A writer that has claimed a target.
@@ -196,10 +196,16 @@ impl Committer {
         let manifest = &self.next_manifest(position, files);
         let store = Arc::clone(&self.store);
         let store = store.as_ref();
+        let buffers = &Mutex::new(());
         let staged = for_each(files.len(), |index| async move {
-            let content = files.get(index).map(|file| file.content.clone());
-            let path = manifest.staged_path(index);
-            store.write(&path, content.unwrap_or_default()).await
+            let Some(NewFile { content, .. }) = files.get(index) else {
+                return Ok(());
+            };
+            let _turn = match content.needs_buffers() {
+                true => Some(buffers.lock().await),
+                false => None,
+            };
+            content.write(store, &manifest.staged_path(index)).await
         });
         if let Err(error) = staged.await {
             // On a full disk, these files would leave no room for the claim that removes orphans.

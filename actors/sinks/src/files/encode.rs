@@ -2,7 +2,6 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use bytes::Bytes;
 use pgcapture_engine::{
     codes::sink,
     dump::TableName,
@@ -18,13 +17,14 @@ use pgcapture_engine::{
 
 use super::{
     commit::NewFile,
+    content::{Content, Lines},
     field::{self, Field},
     layout,
     parquet_file::ParquetFile,
     shape::{self, Shape, Transition},
 };
 use crate::{
-    format::{self, Encoder},
+    format::Output,
     sink::{Target, WriteError},
 };
 
@@ -34,7 +34,7 @@ const INCOMPLETE_INSERT: &str = "a row with an unchanged TOASTed value got a new
 
 /// The settings that determine the content of files.
 pub(super) struct Encoding {
-    pub(super) target: Target,
+    pub(super) target: Arc<Target>,
     pub(super) strings: ColumnList,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct Group {
     pub(super) by_oid: Option<Arc<Shape>>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Encoded {
     pub(super) files: Vec<NewFile>,
     /// The shapes among `files`, by directory.
@@ -58,6 +58,8 @@ pub(super) struct Encoded {
     /// The resyncs to request before the commit.
     pub(super) stale: Vec<(TableName, String, Lsn)>,
     rejected: Vec<(usize, String)>,
+    /// How many more bytes of JSON lines may stay in memory.
+    room: usize,
 }
 
 pub(super) fn groups(batch: &Batch) -> Vec<Group> {
@@ -120,10 +122,11 @@ impl Encoded {
         let by_oid = (table.oid != 0).then(|| (layout::shapes_by_oid(table.oid), &group.by_oid));
         for (directory, last) in [by_name].into_iter().chain(by_oid) {
             if last.as_ref() != Some(&shape) {
+                let json = serde_json::to_vec(&*shape).map_err(cannot_encode)?;
                 self.files.push(NewFile {
                     directory: directory.clone(),
                     extension: "json",
-                    content: serde_json::to_vec(&*shape).map_err(cannot_encode)?.into(),
+                    content: Content::Encoded(json.into()),
                 });
                 self.shapes.push((directory, Arc::clone(&shape)));
             }
@@ -138,7 +141,7 @@ impl Encoded {
         }
     }
 
-    fn add_file(&mut self, group: &Group, extension: &'static str, content: Bytes) {
+    fn add_file(&mut self, group: &Group, extension: &'static str, content: Content) {
         let directory = group.name.as_ref().map(layout::table_directory);
         self.files.push(NewFile {
             directory: directory.unwrap_or_else(|| layout::MESSAGES.to_owned()),
@@ -147,27 +150,19 @@ impl Encoded {
         });
     }
 
-    fn add_lines(
-        &mut self,
-        batch: &Batch,
-        group: &Group,
-        encoder: &mut dyn Encoder,
-        now: PgTime,
-    ) -> Result<(), SinkError> {
+    fn add_lines(&mut self, group: &Group, lines: Lines) -> Result<(), SinkError> {
         if let Transition::Stale(reason) = self.follow(group, &[])? {
-            self.request_resync(batch, group, reason);
+            self.request_resync(&lines.batch, group, reason);
         }
-        let mut lines = String::new();
-        for (index, event) in group.events(batch) {
-            let start = lines.len();
-            match encoder.event(event, now, &mut lines) {
-                Ok(()) if lines.len() == start => {}
-                Ok(()) => lines.push('\n'),
-                Err(unencodable) => self.rejected.push((index, unencodable.0)),
-            }
-        }
-        if !lines.is_empty() {
-            self.add_file(group, "jsonl", lines.into());
+        let mut out = Output::limited(self.room);
+        self.rejected.extend(lines.encode(&mut out, || true));
+        let bytes = out.size();
+        if bytes > self.room {
+            let lines = Arc::new(lines);
+            self.add_file(group, "jsonl", Content::Streamed { lines, bytes });
+        } else if bytes > 0 {
+            self.room -= bytes;
+            self.add_file(group, "jsonl", Content::Encoded(out.into_text().into()));
         }
         Ok(())
     }
@@ -231,27 +226,37 @@ impl Encoded {
         if self.rejected.is_empty()
             && let Some(content) = file.finish().map_err(cannot_encode)?
         {
-            self.add_file(group, "parquet", content);
+            self.add_file(group, "parquet", Content::Encoded(content));
         }
         Ok(())
     }
 }
 
 impl Encoding {
-    /// Encodes a batch, or names all of its events that the format cannot hold.
+    /// Encodes a batch, or names all of its events that the format cannot hold. Keeps at most
+    /// `bytes_max` of JSON lines in memory.
     pub(super) fn encode(
         &self,
-        batch: &Batch,
+        batch: &Arc<Batch>,
         groups: &[Group],
         now: PgTime,
+        bytes_max: usize,
     ) -> Result<Encoded, WriteError> {
-        let mut encoded = Encoded::default();
-        let mut encoder = format::encoder(&self.target, &self.target.names.source);
+        let mut encoded = Encoded {
+            room: bytes_max,
+            ..Encoded::default()
+        };
         for group in groups {
             match self.target.format {
                 Format::Parquet => encoded.add_parquet(batch, group, &self.strings)?,
                 Format::Json | Format::Debezium => {
-                    encoded.add_lines(batch, group, encoder.as_mut(), now)?;
+                    let lines = Lines {
+                        target: Arc::clone(&self.target),
+                        batch: Arc::clone(batch),
+                        indexes: group.indexes.clone(),
+                        now,
+                    };
+                    encoded.add_lines(group, lines)?;
                 }
             }
         }

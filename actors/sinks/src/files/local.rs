@@ -4,6 +4,7 @@
 use std::{
     fs::{self, File},
     io::{self, ErrorKind, Read as _, Write as _},
+    iter,
     path::{Path, PathBuf},
 };
 
@@ -14,6 +15,7 @@ use rustix::{
     fs::{Access, AtFlags, Dir, Mode, OFlags, access, linkat, mkdirat, openat, statvfs, unlinkat},
     io::Errno,
 };
+use tokio::sync::mpsc;
 use url::Url;
 
 use super::store::{OPERATION_TIMEOUT, Store};
@@ -105,11 +107,13 @@ fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-fn write(root: &Path, path: &str, content: &[u8]) -> io::Result<()> {
+fn write(root: &Path, path: &str, pieces: impl IntoIterator<Item = Bytes>) -> io::Result<()> {
     let (directory, name) = parent(root, path, IfMissing::Create)?;
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
     let mut file = open(&directory, name, flags)?;
-    file.write_all(content)?;
+    for piece in pieces {
+        file.write_all(&piece)?;
+    }
     file.sync_all()?;
     directory.sync_all()
 }
@@ -196,14 +200,26 @@ impl Store for Directory {
     }
 
     async fn write(&self, path: &str, content: Bytes) -> Result<(), SinkError> {
-        self.run("write", path, move |root, path| write(root, path, &content))
+        self.run("write", path, move |root, path| {
+            write(root, path, [content])
+        })
+        .await
+    }
+
+    async fn write_pieces(
+        &self,
+        path: &str,
+        mut pieces: mpsc::Receiver<Bytes>,
+    ) -> Result<(), SinkError> {
+        let pieces = iter::from_fn(move || pieces.blocking_recv());
+        self.run("write", path, move |root, path| write(root, path, pieces))
             .await
     }
 
     async fn create(&self, path: &str, scratch: &str, content: Bytes) -> Result<bool, SinkError> {
         let scratch = scratch.to_owned();
         self.run("create", path, move |root, path| {
-            let linked = write(root, &scratch, &content).and_then(|()| link(root, &scratch, path));
+            let linked = write(root, &scratch, [content]).and_then(|()| link(root, &scratch, path));
             let removed = remove(root, &scratch);
             linked.and_then(|is_new| removed.map(|()| is_new))
         })

@@ -5,6 +5,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use pgcapture_engine::sink::error::SinkError;
+use tokio::sync::mpsc;
 
 /// The time limit of one file operation or HTTP request. It allows 64 MiB at 2 Mbit/s.
 pub(super) const OPERATION_TIMEOUT: Duration = Duration::from_mins(5);
@@ -30,6 +31,13 @@ pub(super) trait Store: Send + Sync {
 
     /// Writes a file with a unique name. A failure can leave a part of the file.
     async fn write(&self, path: &str, content: Bytes) -> Result<(), SinkError>;
+
+    /// Like [`Self::write`], for content that arrives in pieces until the channel is closed.
+    async fn write_pieces(
+        &self,
+        path: &str,
+        pieces: mpsc::Receiver<Bytes>,
+    ) -> Result<(), SinkError>;
 
     /// Creates a file atomically. Returns false if it exists. `scratch` is an unused path.
     async fn create(&self, path: &str, scratch: &str, content: Bytes) -> Result<bool, SinkError>;

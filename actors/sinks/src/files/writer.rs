@@ -34,6 +34,7 @@ pub(super) struct FileSink {
     repairs: Arc<dyn Repairs>,
     /// The last shape in each directory, or `None` if the directory is known to be empty.
     shapes: HashMap<String, Option<Arc<Shape>>>,
+    output_bytes_max: usize,
 }
 
 async fn last_shape(store: &dyn Store, directory: &str) -> Result<Option<Arc<Shape>>, SinkError> {
@@ -70,6 +71,7 @@ impl FileSink {
             encoding,
             repairs,
             shapes: HashMap::new(),
+            output_bytes_max: usize::MAX,
         }
     }
 
@@ -101,7 +103,8 @@ impl Sink for FileSink {
         let mut groups = blocking(move || encode::groups(&shared)).await?;
         self.look_up_shapes(&mut groups).await?;
         let (shared, encoding) = (Arc::clone(batch), Arc::clone(&self.encoding));
-        let encoded = blocking(move || encoding.encode(&shared, &groups, clock::now())).await??;
+        let (now, bytes_max) = (clock::now(), self.output_bytes_max);
+        let encoded = blocking(move || encoding.encode(&shared, &groups, now, bytes_max)).await??;
         for (table, reason, after) in &encoded.stale {
             self.repairs.request(table, reason, *after).await?;
         }
@@ -112,5 +115,9 @@ impl Sink for FileSink {
             self.shapes.insert(directory, Some(shape));
         }
         Ok(())
+    }
+
+    fn limit_output(&mut self, bytes_max: usize) {
+        self.output_bytes_max = bytes_max;
     }
 }

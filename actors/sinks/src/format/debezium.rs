@@ -36,6 +36,7 @@ use self::{
 use super::{
     encoder::{Encoder, Unencodable},
     json::write_version,
+    output::Output,
 };
 use crate::sink::Target;
 
@@ -59,7 +60,7 @@ impl Debezium {
         }
     }
 
-    fn row(&mut self, row: &Row, seq: u32, out: &mut String) -> Result<(), Unencodable> {
+    fn row(&mut self, row: &Row, seq: u32, out: &mut Output) -> Result<(), Unencodable> {
         let none = &Cells::default();
         let (op, before, after) = match row.operation {
             Operation::Insert => ('c', none, &row.new),
@@ -84,7 +85,7 @@ impl Debezium {
         self.envelope.end_change(&names, seq, 't', out);
     }
 
-    fn message(&self, prefix: &str, content: &[u8], seq: u32, out: &mut String) {
+    fn message(&self, prefix: &str, content: &[u8], seq: u32, out: &mut Output) {
         if self.has_schema {
             out.push_str(envelope::MESSAGE_START);
         }
@@ -107,7 +108,7 @@ fn resync_content(table: &TableName, event: &Event) -> String {
 }
 
 impl Encoder for Debezium {
-    fn event(&mut self, event: &Event, now: PgTime, out: &mut String) -> Result<(), Unencodable> {
+    fn event(&mut self, event: &Event, now: PgTime, out: &mut Output) -> Result<(), Unencodable> {
         self.envelope.prepare(event, now);
         let seq = event.version.seq;
         match &event.body {
@@ -128,7 +129,7 @@ impl Encoder for Debezium {
         &mut self,
         table: &Arc<Table>,
         cells: &Cells,
-        out: &mut String,
+        out: &mut Output,
     ) -> Result<(), Unencodable> {
         if !table.key.is_empty() {
             let layout = self.layouts.get(table);
@@ -138,7 +139,7 @@ impl Encoder for Debezium {
         Ok(())
     }
 
-    fn message_key(&mut self, prefix: &str, out: &mut String) {
+    fn message_key(&mut self, prefix: &str, out: &mut Output) {
         if self.has_schema {
             out.push_str(envelope::MESSAGE_KEY_START);
         }

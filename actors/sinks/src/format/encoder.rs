@@ -5,6 +5,8 @@ use pgcapture_engine::{
     sink::{cells::Cells, event::Event, table::Table},
 };
 
+use super::output::Output;
+
 /// The format cannot represent a value. The reason names the column, but not the value. The output
 /// may then end with part of an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,7 +19,7 @@ pub trait Encoder: Send {
     /// # Errors
     ///
     /// See [`Unencodable`].
-    fn event(&mut self, event: &Event, now: PgTime, out: &mut String) -> Result<(), Unencodable>;
+    fn event(&mut self, event: &Event, now: PgTime, out: &mut Output) -> Result<(), Unencodable>;
 
     /// Appends the key among a row's `cells`. Equal keys give equal bytes. Appends nothing if the
     /// table has no key.
@@ -29,9 +31,9 @@ pub trait Encoder: Send {
         &mut self,
         table: &std::sync::Arc<Table>,
         cells: &Cells,
-        out: &mut String,
+        out: &mut Output,
     ) -> Result<(), Unencodable>;
 
     /// Appends the key of a logical message.
-    fn message_key(&mut self, prefix: &str, out: &mut String);
+    fn message_key(&mut self, prefix: &str, out: &mut Output);
 }

@@ -17,7 +17,10 @@ use pgcapture_values::{
     json::{self, write_string},
 };
 
-use super::encoder::{Encoder, Unencodable};
+use super::{
+    encoder::{Encoder, Unencodable},
+    output::Output,
+};
 
 #[derive(Debug, Default)]
 pub(crate) struct Json {
@@ -52,7 +55,7 @@ pub(crate) const fn operation_name(body: &Body) -> &'static str {
 }
 
 /// Appends an object with these columns, without those whose value is absent.
-fn write_object(table: &Table, cells: &Cells, at: impl Iterator<Item = usize>, out: &mut String) {
+fn write_object(table: &Table, cells: &Cells, at: impl Iterator<Item = usize>, out: &mut Output) {
     let mut separator = "";
     out.push('{');
     for (column, cell) in at.filter_map(|at| table.columns.get(at).zip(cells.get(at))) {
@@ -60,14 +63,14 @@ fn write_object(table: &Table, cells: &Cells, at: impl Iterator<Item = usize>, o
             out.push_str(separator);
             write_string(&column.name, out);
             out.push(':');
-            json::write(&table.types, value, out);
+            out.push_value(&table.types, value);
             separator = ",";
         }
     }
     out.push('}');
 }
 
-fn write_row(row: &Row, out: &mut String) {
+fn write_row(row: &Row, out: &mut Output) {
     let table = &*row.table;
     if !table.key.is_empty() {
         out.push_str(",\"key\":");
@@ -100,7 +103,7 @@ fn write_row(row: &Row, out: &mut String) {
 
 impl Json {
     /// Appends an event. Unlike other formats, this one can represent every value.
-    pub(crate) fn write(&mut self, event: &Event, out: &mut String) {
+    pub(crate) fn write(&mut self, event: &Event, out: &mut Output) {
         if matches!(event.body, Body::Schema(_)) {
             return;
         }
@@ -131,7 +134,7 @@ impl Json {
             Body::Row(row) => write_row(row, out),
             Body::Message { prefix, content } => {
                 out.push_str(",\"prefix\":");
-                write_string(prefix, out);
+                out.push_quoted(prefix);
                 out.push_str(",\"content\":\"");
                 STANDARD.encode_string(content, out);
                 out.push('"');
@@ -143,7 +146,7 @@ impl Json {
 }
 
 impl Encoder for Json {
-    fn event(&mut self, event: &Event, _: PgTime, out: &mut String) -> Result<(), Unencodable> {
+    fn event(&mut self, event: &Event, _: PgTime, out: &mut Output) -> Result<(), Unencodable> {
         self.write(event, out);
         Ok(())
     }
@@ -152,7 +155,7 @@ impl Encoder for Json {
         &mut self,
         table: &Arc<Table>,
         cells: &Cells,
-        out: &mut String,
+        out: &mut Output,
     ) -> Result<(), Unencodable> {
         if !table.key.is_empty() {
             write_object(table, cells, table.key.iter().copied(), out);
@@ -160,9 +163,9 @@ impl Encoder for Json {
         Ok(())
     }
 
-    fn message_key(&mut self, prefix: &str, out: &mut String) {
+    fn message_key(&mut self, prefix: &str, out: &mut Output) {
         out.push_str("{\"prefix\":");
-        write_string(prefix, out);
+        out.push_quoted(prefix);
         out.push('}');
     }
 }

@@ -13,7 +13,7 @@ use pgcapture_values::json::write_string;
 use serde::de::IgnoredAny;
 
 use super::config::Config;
-use crate::format::{self, Encoder, Unencodable, json::write_version};
+use crate::format::{self, Encoder, Output, Unencodable, json::write_version};
 
 pub(super) const VERSION_HEADER: &str = "pgcapture.version";
 const NEW_KEY_HEADER: &str = "__debezium.newkey";
@@ -29,7 +29,7 @@ const NULL_KEY_WITH_SCHEMA: &str = r#"{"schema":null,"payload":null}"#;
 /// An upper bound for the framing of a batch with one record, and for the names of its headers.
 const OVERHEAD_BYTES: usize = 160;
 
-/// The most that the buffer for values keeps between batches.
+/// The most that each buffer keeps between batches.
 const RETAINED_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -42,6 +42,8 @@ pub(super) struct Record<'a> {
     pub(super) version: Option<&'a str>,
     /// A header with the other key of a key change.
     pub(super) other_key: Option<(&'static str, &'a str)>,
+    /// The bytes that the fields lack, because they exceed `max_record_bytes`.
+    pub(super) dropped: usize,
 }
 
 impl Record<'_> {
@@ -49,7 +51,7 @@ impl Record<'_> {
     pub(super) fn size(&self) -> usize {
         let body = self.key.map_or(0, <[u8]>::len) + self.value.map_or(0, <[u8]>::len);
         let headers = self.version.map_or(0, str::len) + self.other_key.map_or(0, |it| it.1.len());
-        OVERHEAD_BYTES + body + headers
+        OVERHEAD_BYTES + body + headers + self.dropped
     }
 }
 
@@ -57,9 +59,9 @@ impl Record<'_> {
 pub(super) struct Records {
     encoder: Box<dyn Encoder>,
     null_key: &'static str,
-    key: String,
-    other_key: String,
-    value: String,
+    key: Output,
+    other_key: Output,
+    value: Output,
     version: String,
 }
 
@@ -73,9 +75,9 @@ impl Records {
                 true => NULL_KEY_WITH_SCHEMA,
                 false => NULL_KEY,
             },
-            key: String::new(),
-            other_key: String::new(),
-            value: String::new(),
+            key: Output::limited(config.record_bytes_max),
+            other_key: Output::limited(config.record_bytes_max),
+            value: Output::limited(config.record_bytes_max),
             version: String::new(),
         }
     }
@@ -87,9 +89,9 @@ impl Records {
         now: PgTime,
         needs_key: bool,
     ) -> Result<Record<'_>, Unencodable> {
-        self.key.clear();
-        self.other_key.clear();
-        self.value.clear();
+        self.key.rewind(0);
+        self.other_key.rewind(0);
+        self.value.rewind(0);
         self.version.clear();
         write_version(event.version, &mut self.version);
         self.encoder.event(event, now, &mut self.value)?;
@@ -109,13 +111,16 @@ impl Records {
             value: Some(self.value.as_bytes()),
             version: Some(&self.version),
             other_key: header.map(|name| (name, self.other_key.as_str())),
+            dropped: self.key.dropped() + self.other_key.dropped() + self.value.dropped(),
         })
     }
 
     /// Frees the memory that a large event has taken.
     pub(super) fn shrink(&mut self) {
-        self.value.clear();
-        self.value.shrink_to(RETAINED_BYTES_MAX);
+        for buffer in [&mut self.key, &mut self.other_key, &mut self.value] {
+            buffer.rewind(0);
+            buffer.shrink_to(RETAINED_BYTES_MAX);
+        }
     }
 
     /// Returns the name of the header for `other_key`, if the row is half of a key change.
@@ -178,10 +183,10 @@ mod tests {
     fn a_delete_from_a_key_equals_the_encoders_delete() {
         let mut event = row(9, &orders(), Operation::Delete, vec![int8(1), Cell::Absent]);
         event.commit_time = None;
-        let mut expected = String::new();
+        let mut expected = Output::default();
         Json::default().write(&event, &mut expected);
         let delete = |key| json_delete(&name("orders"), event.version, key);
-        assert_eq!(delete(br#"{"id":1}"#), Some(expected));
+        assert_eq!(delete(br#"{"id":1}"#), Some(expected.into_text()));
         assert_eq!(delete(br#"{"id":1},"op":"#), None);
     }
 

@@ -172,9 +172,10 @@ impl TargetWriter {
         else {
             return Ok(None);
         };
-        let opened = connector
+        let mut opened = connector
             .open(Arc::clone(&self.requests) as Arc<dyn Repairs>)
             .await?;
+        opened.sink.limit_output(self.host.output_bytes_max());
         Ok(Some(opened.sink))
     }
 
@@ -320,10 +321,9 @@ impl TargetWriter {
                 return Ok(());
             }
         }
-        match &mut self.sink {
-            Some(sink) => sink.write(batch).await,
-            None => Err(overtaken().into()),
-        }
+        let sink = self.sink.as_mut().ok_or_else(overtaken)?;
+        sink.limit_output(self.host.output_bytes_max());
+        sink.write(batch).await
     }
 
     /// Writes dead letters, or fails if the sink has no destination for them.
@@ -332,32 +332,16 @@ impl TargetWriter {
             return Ok(());
         };
         let name = self.definition.names().sink.clone();
-        let batch = Arc::new(dead_letters::batch(&self.dead_letter_table, &name, letters));
-        loop {
-            let opened = match self.dead_letter_sink.take() {
-                Some(sink) => Ok(Some(sink)),
-                None => self.open_dead_letters().await,
-            };
-            let error = match opened {
-                Ok(None) => return Err(first.to_error()),
-                Ok(Some(mut sink)) => match sink.write(&batch).await {
-                    Ok(()) => {
-                        self.dead_letter_sink = Some(sink);
-                        break;
-                    }
-                    Err(WriteError::Failed(error)) => error,
-                    Err(WriteError::Rejected { events, .. }) => {
-                        let reason = events.first().map_or("", |(_, reason)| reason);
-                        SinkError::new(
-                            &sink::ROW_REJECTED,
-                            format!("{}: {reason}", first.to_error()),
-                        )
-                    }
-                },
-                Err(error) => error,
-            };
-            let message = format!("cannot write dead letters: {error}");
-            retry.wait(SinkError::new(error.code, message)).await?;
+        if self.definition.settings.dead_letter.is_none() {
+            return Err(first.to_error());
+        }
+        let mut rest = letters;
+        while let Some(next) = rest.first() {
+            let bytes_max = self.host.output_bytes_max();
+            let batch = dead_letters::batch(&self.dead_letter_table, &name, rest, bytes_max)?;
+            rest = rest.get(batch.events.len()..).unwrap_or_default();
+            self.write_dead_letters(Arc::new(batch), next, retry)
+                .await?;
         }
         // A dump would reject the same rows until an operator has removed the cause.
         let tables: BTreeSet<_> = letters
@@ -378,6 +362,41 @@ impl TargetWriter {
         self.status
             .send_modify(|status| status.dead_letter_count += count as u64);
         Ok(())
+    }
+
+    /// Retries until the destination has taken a batch of dead letters that starts with `first`.
+    async fn write_dead_letters(
+        &mut self,
+        batch: Arc<Batch>,
+        first: &DeadLetter,
+        retry: &mut Retry,
+    ) -> Result<(), SinkError> {
+        loop {
+            let opened = match self.dead_letter_sink.take() {
+                Some(sink) => Ok(Some(sink)),
+                None => self.open_dead_letters().await,
+            };
+            let error = match opened {
+                Ok(None) => return Err(first.to_error()),
+                Ok(Some(mut sink)) => match sink.write(&batch).await {
+                    Ok(()) => {
+                        self.dead_letter_sink = Some(sink);
+                        return Ok(());
+                    }
+                    Err(WriteError::Failed(error)) => error,
+                    Err(WriteError::Rejected { events, .. }) => {
+                        let reason = events.first().map_or("", |(_, reason)| reason);
+                        SinkError::new(
+                            &sink::ROW_REJECTED,
+                            format!("{}: {reason}", first.to_error()),
+                        )
+                    }
+                },
+                Err(error) => error,
+            };
+            let message = format!("cannot write dead letters: {error}");
+            retry.wait(SinkError::new(error.code, message)).await?;
+        }
     }
 }
 

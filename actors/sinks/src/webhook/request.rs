@@ -6,7 +6,7 @@ use pgcapture_engine::{lsn::PgTime, sink::event::Event};
 
 use super::{config::Config, id::Ids};
 use crate::{
-    format::{self, Encoder, Unencodable},
+    format::{self, Encoder, Output, Unencodable},
     sink::Target,
 };
 
@@ -49,16 +49,16 @@ impl Builder {
         now: PgTime,
     ) -> Result<Payload, String> {
         let max = self.config.max_body_bytes;
-        let mut body = String::new();
+        let mut body = Output::limited(max);
         let mut event_count = 0;
         for event in events {
             let start = body.len();
             body.push(if start == 0 { '[' } else { ',' });
             let encoded = self.encoder.event(event, now, &mut body);
-            let size = body.len() + "]".len();
+            let size = body.size() + "]".len();
             match encoded {
                 Err(Unencodable(reason)) if event_count == 0 => return Err(reason),
-                Ok(()) if body.len() == start + 1 => body.truncate(start),
+                Ok(()) if body.size() == start + 1 => body.rewind(start),
                 Ok(()) if event_count == 0 && size > max => {
                     return Err(format!(
                         "its request would have {size} bytes, and max_body_bytes is {max}"
@@ -66,14 +66,14 @@ impl Builder {
                 }
                 Ok(()) if event_count == 0 || size <= limit.min(max) => {}
                 Ok(()) | Err(_) => {
-                    body.truncate(start);
+                    body.rewind(start);
                     break;
                 }
             }
             event_count += 1;
         }
         Ok(Payload {
-            body: (!body.is_empty()).then(|| body + "]"),
+            body: (!body.is_empty()).then(|| body.into_text() + "]"),
             event_count,
         })
     }
@@ -110,7 +110,7 @@ mod tests {
     struct Names;
 
     impl Encoder for Names {
-        fn event(&mut self, event: &Event, _: PgTime, out: &mut String) -> Result<(), Unencodable> {
+        fn event(&mut self, event: &Event, _: PgTime, out: &mut Output) -> Result<(), Unencodable> {
             out.push_str(&event.table().unwrap().table);
             match out.ends_with("bad") {
                 true => Err(Unencodable("column x".to_owned())),
@@ -118,11 +118,11 @@ mod tests {
             }
         }
 
-        fn key(&mut self, _: &Arc<Table>, _: &Cells, _: &mut String) -> Result<(), Unencodable> {
+        fn key(&mut self, _: &Arc<Table>, _: &Cells, _: &mut Output) -> Result<(), Unencodable> {
             unreachable!("requests have no keys")
         }
 
-        fn message_key(&mut self, _: &str, _: &mut String) {
+        fn message_key(&mut self, _: &str, _: &mut Output) {
             unreachable!("requests have no keys")
         }
     }

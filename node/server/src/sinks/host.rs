@@ -78,6 +78,14 @@ fn no_stream(error: SourceError) -> SinkError {
 }
 
 fn session_error(error: &CaptureError) -> SinkError {
+    if matches!(error, CaptureError::Evicted) {
+        let message = format!(
+            "{}: the node needed the memory of the sink's unwritten rows, which are read again; next: if \
+             this recurs, lower the sink's flush_interval or raise `limits.memory`",
+            error.error_code().code
+        );
+        return SinkError::new(&sink::NO_STREAM, message);
+    }
     no_stream(failure(error.error_code(), with_causes(error)))
 }
 

@@ -94,8 +94,16 @@ pub(super) async fn unchanged_values(server: &ClickHouse) -> Result<()> {
     events.push(update(27, &t, &["2", "last", "?", "?"]));
     let wanted = "id,title,body,tags 1,moved,two,['x',NULL] 2,last,one,['new'] 3,b,three,NULL";
     // After a crash, the target can have any part of the batch, and the repeat can end elsewhere.
-    for written in [0, 6, 8, 11] {
-        let mut it = Fixture::open(server, &format!("unchanged{written}")).await?;
+    // With little memory, each event is inserted alone, and each row exceeds a step.
+    for (written, bytes_max) in [
+        (0, usize::MAX),
+        (6, usize::MAX),
+        (8, usize::MAX),
+        (11, usize::MAX),
+        (8, 16),
+    ] {
+        let mut it = Fixture::open(server, &format!("unchanged{written}_{bytes_max}")).await?;
+        it.sink.limit_output(bytes_max);
         it.write([
             insert(10, &t, &["1", "a", "one", "{}"]),
             insert(11, &t, &["2", "a", "two", "{x,NULL}"]),

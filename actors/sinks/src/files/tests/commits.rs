@@ -6,7 +6,8 @@ use pgcapture_engine::sink::{event::Batch, settings::Format};
 use pgcapture_harness::{Disk, Folder, Result};
 
 use super::support::{
-    assert_complete, check, code, crash, fence, ids, inserts, local, names, open, resume,
+    assert_complete, assert_equal_files, check, code, crash, fence, ids, inserts, local, names,
+    open, resume, write_whole_and_streamed,
 };
 use crate::files::commit::MANIFESTS_KEPT;
 
@@ -165,5 +166,13 @@ async fn a_removed_directory_or_a_damaged_manifest_is_noticed() -> Result<()> {
     fs::remove_dir_all(&root)?;
     assert_eq!(code(opened.sink.write(&inserts(3..4)).await), "PGC-K05");
     assert_eq!(open(&target).await?.position, None);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_file_that_does_not_fit_in_memory_is_written_whole() -> Result<()> {
+    let folder = Folder::new(None)?;
+    write_whole_and_streamed(&local(folder.path(), Format::Json, &[])).await;
+    assert_equal_files(folder.path());
     Ok(())
 }

@@ -9,7 +9,10 @@ use pgcapture_harness::{
 };
 use tokio::net::TcpListener;
 
-use super::support::{assert_complete, check, code, crash, fence, inserts, names, open, resume};
+use super::support::{
+    assert_complete, assert_equal_files, check, code, crash, fence, inserts, names, open, resume,
+    write_whole_and_streamed,
+};
 use crate::{
     files::Files,
     sink::Target,
@@ -127,6 +130,9 @@ async fn s3_keeps_each_change_once() -> Result<()> {
         }
     }
     assert_complete(server.download("crashes").await?.path(), end);
+
+    write_whole_and_streamed(&target(&server.endpoint(), &server.url("parts"))).await;
+    assert_equal_files(server.download("parts").await?.path());
 
     parquet_survives_a_kill(&mut server).await
 }

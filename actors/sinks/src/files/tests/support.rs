@@ -21,6 +21,7 @@ use pgcapture_engine::{
     },
 };
 use pgcapture_harness::Rows;
+use tokio::sync::mpsc;
 
 use crate::{
     files::{Files, store::Store},
@@ -140,6 +141,14 @@ impl Store for Crashing {
         self.change(self.store.write(path, content)).await
     }
 
+    async fn write_pieces(
+        &self,
+        path: &str,
+        pieces: mpsc::Receiver<Bytes>,
+    ) -> Result<(), SinkError> {
+        self.change(self.store.write_pieces(path, pieces)).await
+    }
+
     async fn create(&self, path: &str, scratch: &str, content: Bytes) -> Result<bool, SinkError> {
         self.change(self.store.create(path, scratch, content)).await
     }
@@ -162,6 +171,8 @@ pub(super) async fn crash(target: &Target, steps: usize, batch: Option<&Arc<Batc
     });
     let result = async {
         let mut opened = files.open(Arc::new(RecordedRepairs::default())).await?;
+        // A batch of a few rows then has both kinds of content.
+        opened.sink.limit_output(700);
         match batch {
             Some(batch) => opened.sink.write(batch).await,
             None => Ok(()),
@@ -189,6 +200,29 @@ pub(super) fn assert_complete(root: &Path, end: u64) {
         assert_eq!(ids(&root.join(table)), Vec::from_iter(1..end), "{table}");
     }
     assert_eq!(names(&root.join("_pgcapture/staged")), [""; 0]);
+}
+
+/// Writes the same batch without and with a limit on its JSON. One of its two files has 12 MB.
+pub(super) async fn write_whole_and_streamed(target: &Target) {
+    let note = "\u{1}".repeat(2_000_000);
+    let large = vec![int8(1), text(&note)];
+    let large = row(1, &orders(), Operation::Insert, large);
+    let events = batch([large].into_iter().chain(inserts(2..3).events.clone()));
+    let mut opened = open(target).await.unwrap();
+    for bytes_max in [usize::MAX, 10] {
+        opened.sink.limit_output(bytes_max);
+        opened.sink.write(&events).await.unwrap();
+    }
+}
+
+/// Checks the files of [`write_whole_and_streamed`].
+pub(super) fn assert_equal_files(root: &Path) {
+    for (table, bytes_min) in [("public/orders", 12_000_000), ("public/items", 100)] {
+        let read = |name: &String| fs::read(root.join(table).join(name)).unwrap();
+        let files: Vec<_> = names(&root.join(table)).iter().map(read).collect();
+        assert!(files.len() == 2 && files[0].len() > bytes_min, "{table}");
+        assert!(files[0] == files[1], "{table}");
+    }
 }
 
 /// Checks an empty target with a stale instance, a second sink and a takeover.

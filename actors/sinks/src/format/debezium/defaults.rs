@@ -11,6 +11,7 @@ use super::{
     kind::{FromText, Kind, Type},
     value::{Context, Input, Values},
 };
+use crate::format::output::Output;
 
 const CLOCK_KEYWORDS: [&str; 5] = [
     "current_date",
@@ -49,10 +50,10 @@ pub(super) fn of(column: &Column, of: Type, types: &Types) -> Option<String> {
         of,
         is_key: true,
     };
-    let mut json = String::new();
+    let mut json = Output::default();
     // An expression such as `(1 + 2)` is not a value of the type, and gives no default.
     let written = Values::default().write(context, Input::Text(text.as_bytes()), &mut json);
-    written.is_ok().then_some(json)
+    written.is_ok().then(|| json.into_text())
 }
 
 /// Returns the text that stands for a generated default, if the type can have a default at all.

@@ -6,6 +6,7 @@ use pgcapture_engine::{
 };
 
 use super::jackson::{self, quoted};
+use crate::format::output::Output;
 
 /// The release of Debezium whose format this is. Consumers find it in `source.version`.
 pub(super) const DEBEZIUM_VERSION: &str = "3.6.3.Final";
@@ -191,7 +192,7 @@ impl Envelope {
     }
 
     /// Appends the payload of a message.
-    pub(super) fn write_message(&self, prefix: &str, content: &[u8], seq: u32, out: &mut String) {
+    pub(super) fn write_message(&self, prefix: &str, content: &[u8], seq: u32, out: &mut Output) {
         out.push_str(r#"{"op":"m""#);
         if let Some(now) = self.now {
             write_millis(now, out);

@@ -3,6 +3,9 @@
 use std::fmt::{self, LowerExp, Write as _};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use pgcapture_values::json;
+
+use crate::format::output::Output;
 
 pub(super) fn append(arguments: fmt::Arguments<'_>, out: &mut String) {
     out.write_fmt(arguments)
@@ -19,11 +22,24 @@ pub(super) fn bytes(bytes: &[u8], out: &mut String) {
     out.push('"');
 }
 
-/// Appends a string. Jackson's escapes have upper-case digits, and a character beyond U+FFFF
-/// becomes an escaped surrogate pair.
-pub(super) fn string(text: &str, out: &mut String) {
-    let needs_escape = |byte: u8| matches!(byte, ..b' ' | b'"' | b'\\' | 0xF0..);
+pub(super) fn string(text: &str, out: &mut Output) {
     out.push('"');
+    string_content(text, out);
+    out.push('"');
+}
+
+/// Appends a string without its quotes.
+pub(super) fn string_content(text: &str, out: &mut Output) {
+    for piece in json::pieces(text) {
+        escaped(piece, out);
+        out.flush();
+    }
+}
+
+/// Jackson's escapes have upper-case digits, and a character beyond U+FFFF becomes an escaped
+/// surrogate pair.
+fn escaped(text: &str, out: &mut String) {
+    let needs_escape = |byte: u8| matches!(byte, ..b' ' | b'"' | b'\\' | 0xF0..);
     let mut rest = text;
     // Without an early exit, the compiler can test many bytes at once.
     let has_escapes = text
@@ -39,13 +55,12 @@ pub(super) fn string(text: &str, out: &mut String) {
         rest = characters.as_str();
     }
     out.push_str(rest);
-    out.push('"');
 }
 
 pub(super) fn quoted(text: &str) -> String {
-    let mut out = String::new();
+    let mut out = Output::default();
     string(text, &mut out);
-    out
+    out.into_text()
 }
 
 fn escape(character: char, out: &mut String) {

@@ -17,7 +17,7 @@ use super::{
     problem::Problem,
     value::{Context, Input, Values},
 };
-use crate::format::encoder::Unencodable;
+use crate::format::{encoder::Unencodable, output::Output};
 
 /// Maximum estimated size of all layouts. At this limit they are discarded and rebuilt on demand.
 const CACHE_BYTES_MAX: usize = 64 << 20;
@@ -166,7 +166,7 @@ impl Layout {
         values: &mut Values,
         cells: &Cells,
         part: Part,
-        out: &mut String,
+        out: &mut Output,
     ) -> Result<(), Unencodable> {
         if cells.is_empty() && !(self.fields.is_empty() && part == Part::After) {
             out.push_str("null");
@@ -180,7 +180,7 @@ impl Layout {
         &self,
         values: &mut Values,
         cells: &Cells,
-        out: &mut String,
+        out: &mut Output,
     ) -> Result<(), Unencodable> {
         out.push_str(&self.key_start);
         let indexes = self.table.key.iter().copied();
@@ -193,7 +193,7 @@ impl Layout {
         cells: &Cells,
         indexes: impl Iterator<Item = usize>,
         part: Part,
-        out: &mut String,
+        out: &mut Output,
     ) -> Result<(), Unencodable> {
         out.push('{');
         let fields = indexes.filter_map(|at| Some((self.fields.get(at)?, cells.get(at))));
@@ -220,6 +220,7 @@ impl Layout {
                 }
             };
             written.map_err(|problem| problem.in_column(&field.name))?;
+            out.flush();
         }
         out.push('}');
         Ok(())

@@ -208,8 +208,7 @@ proptest::proptest! {
 
     #[test]
     fn strings_and_floats_round_trip(string: String, number: f64) {
-        let (mut quoted, mut digits) = (String::new(), String::new());
-        super::jackson::string(&string, &mut quoted);
+        let (quoted, mut digits) = (super::jackson::quoted(&string), String::new());
         super::jackson::float(number, &mut digits);
         assert_eq!(serde_json::from_str::<String>(&quoted).unwrap(), string);
         assert_eq!(digits.parse::<f64>().unwrap().to_bits(), number.to_bits());

@@ -11,6 +11,7 @@ use super::{
     problem::Problem,
     temporal,
 };
+use crate::format::output::Output;
 
 /// A buffer that one large value has grown beyond this size is released.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
@@ -54,7 +55,7 @@ impl Values {
         &mut self,
         context: Context<'_>,
         input: Input<'_>,
-        out: &mut String,
+        out: &mut Output,
     ) -> Result<(), Problem> {
         let result = match (context.of.is_array, input) {
             (false, _) => self.single(context, input, out),
@@ -75,7 +76,7 @@ impl Values {
         context: Context<'_>,
         bytes: &'a [u8],
         input: fn(&'a [u8]) -> Input<'a>,
-        out: &mut String,
+        out: &mut Output,
     ) -> Result<(), Problem> {
         let array = RawArray::split(bytes).ok_or(Problem::Malformed)?;
         if array.lengths().count() > 1 {
@@ -88,6 +89,7 @@ impl Values {
                 Some(bytes) => self.single(context, input(bytes), out)?,
                 None => out.push_str("null"),
             }
+            out.flush();
         }
         out.push(']');
         Ok(())
@@ -97,7 +99,7 @@ impl Values {
         &mut self,
         context: Context<'_>,
         input: Input<'_>,
-        out: &mut String,
+        out: &mut Output,
     ) -> Result<(), Problem> {
         let oid = context.of.oid;
         match (context.of.kind, input) {
@@ -131,10 +133,10 @@ impl Values {
         }
     }
 
-    fn textual(&mut self, kind: FromText, text: &str, out: &mut String) -> Result<(), Problem> {
+    fn textual(&mut self, kind: FromText, text: &str, out: &mut Output) -> Result<(), Problem> {
         match kind {
             FromText::String(_) | FromText::Uuid | FromText::Enum => jackson::string(text, out),
-            FromText::Hstore => jackson::string(&hstore(text).ok_or(Problem::Malformed)?, out),
+            FromText::Hstore => hstore(text, out).ok_or(Problem::Malformed)?,
             FromText::Decimal { scale, .. } => {
                 self.unscaled.write(Decimal::parse(text)?, scale, out)?;
             }
@@ -255,26 +257,33 @@ fn point(text: &str, out: &mut String) -> Option<()> {
     Some(())
 }
 
-/// Converts an `hstore` such as `"a"=>"b", "c"=>NULL` to a JSON object.
-fn hstore(mut text: &str) -> Option<String> {
+/// Appends an `hstore` such as `"a"=>"b", "c"=>NULL` as a string that holds a JSON object.
+fn hstore(mut text: &str, out: &mut Output) -> Option<()> {
     let (mut object, mut buffer) = (String::from("{"), String::new());
+    out.push('"');
+    let mut flush = |object: &mut String| {
+        jackson::string_content(object, out);
+        object.clear();
+    };
     while !text.is_empty() {
         text = unquote(text, &mut buffer)?.strip_prefix("=>")?;
-        json::write_string(&buffer, &mut object);
+        json::write_string_in_pieces(&buffer, &mut object, &mut flush);
         object.push(':');
         if let Some(rest) = text.strip_prefix("NULL") {
             text = rest;
             object.push_str("null");
         } else {
             text = unquote(text, &mut buffer)?;
-            json::write_string(&buffer, &mut object);
+            json::write_string_in_pieces(&buffer, &mut object, &mut flush);
         }
         if !text.is_empty() {
             text = text.strip_prefix(", ")?;
             object.push(',');
         }
     }
-    Some(object + "}")
+    flush(&mut object);
+    out.push_str("}\"");
+    Some(())
 }
 
 /// Reads the quoted string at the start of `text` into `content`, and returns the remaining text.

@@ -24,7 +24,7 @@ use pgcapture_harness::Capture;
 use pgcapture_proto::pgcapture::CaptureMessage;
 use pgcapture_sinks::{
     definition::kind_of,
-    format::{self, Encoder, Unencodable},
+    format::{self, Encoder, Output, Unencodable},
     sink::{Names, Secrets, Target},
 };
 use prost::Message as _;
@@ -83,7 +83,7 @@ impl Timed {
 
     fn encode(&mut self, events: &[Event]) -> Result<(), Unencodable> {
         let now = events.first().and_then(|it| it.commit_time);
-        let (now, mut out) = (now.unwrap_or(PgTime(0)), String::new());
+        let (now, mut out) = (now.unwrap_or(PgTime(0)), Output::default());
         for round in &mut self.rounds {
             let started = thread_cpu();
             for event in events {

@@ -46,7 +46,9 @@ async fn all_users_of_large_rows_together_stay_within_the_limit() -> Result<()> 
     );
     server.sql(&narrow).await?;
     for id in 1..=LARGE_ROWS {
-        let insert = format!("INSERT INTO t VALUES ({id}, repeat('x', {row_bytes}))");
+        // JSON needs six bytes for a control character.
+        let character = if id % 2 == 0 { "chr(1)" } else { "'x'" };
+        let insert = format!("INSERT INTO t VALUES ({id}, repeat({character}, {row_bytes}))");
         server.sql(&insert).await?;
         if id == LARGE_ROWS / 2 {
             let add = format!("sink add d --source shop --to $LAKE/d {JSON} --dump");

@@ -9,7 +9,10 @@ use pgcapture_harness::{
     },
 };
 
-use super::{assert_within_limit, backlog, insert, limits_with_rows_of, run_each, sized};
+use super::{
+    assert_within_limit, backlog, insert, limits, limits_with_rows_of, row_bytes_max, run_each,
+    sized,
+};
 use crate::{
     T,
     support::sinks::{JSON, SinkFixture},
@@ -52,6 +55,26 @@ async fn fixture() -> Result<SinkFixture> {
 #[tokio::test(flavor = "multi_thread")]
 async fn json_files_take_turns_at_large_rows() -> Result<()> {
     take_turns(&fixture().await?, &format!("--to $LAKE/NAME {JSON}")).await
+}
+
+/// Each narrow row becomes 3 kB with Debezium's schema, and the large row grows sixfold.
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_that_grow_in_json_stay_within_the_limit() -> Result<()> {
+    let it = SinkFixture::configured(T, &limits()).await?;
+    let options =
+        "--option format=debezium --option debezium_schema=true --option flush_interval=5s";
+    let add = format!("sink add NAME --to $LAKE/NAME {options}");
+    run_each(&it.node, 2, &add).await?;
+    let (rows, row_bytes) = (sized(30_000, 200_000), row_bytes_max() - 4_096);
+    let inserts = format!(
+        "INSERT INTO t SELECT generate_series(1, {rows}), '';
+         INSERT INTO t VALUES (0, repeat(chr(1), {row_bytes}))"
+    );
+    it.server.sql(&inserts).await?;
+    for show in ["sink show n0", "sink show n1"] {
+        it.node.until(show, |it| it["rows"] == rows + 1).await?;
+    }
+    assert_within_limit(&it.node).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

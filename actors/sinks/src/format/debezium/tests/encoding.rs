@@ -10,7 +10,7 @@ use pgcapture_engine::{
 
 use super::facts::Record;
 use crate::{
-    format::{self, Encoder, Unencodable},
+    format::{self, Encoder, Output, Unencodable},
     testing::target,
 };
 
@@ -24,12 +24,15 @@ pub(super) fn encoder(has_schema: bool) -> Box<dyn Encoder> {
 }
 
 pub(super) fn encode(encoder: &mut Box<dyn Encoder>, event: &Event) -> Result<Record, Unencodable> {
-    let (mut key, mut value) = (String::new(), String::new());
+    let (mut key, mut value) = (Output::default(), Output::default());
     match &event.body {
         Body::Row(row) => encoder.key(&row.table, row.cells(), &mut key)?,
         Body::Message { prefix, .. } => encoder.message_key(prefix, &mut key),
         Body::Truncate(_) | Body::Schema(_) | Body::DumpEnd(_) => {}
     }
     encoder.event(event, NOW, &mut value)?;
-    Ok(Record { key, value })
+    Ok(Record {
+        key: key.into_text(),
+        value: value.into_text(),
+    })
 }
