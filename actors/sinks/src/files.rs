@@ -11,6 +11,7 @@ mod encode;
 mod field;
 mod layout;
 mod local;
+mod multipart;
 mod parquet_file;
 mod row_group;
 mod s3;

@@ -93,8 +93,9 @@ impl Content {
             Self::Streamed { lines, .. } => Arc::clone(lines),
         };
         let (sender, pieces) = mpsc::channel(1);
-        let sent = blocking(move || lines.send(&sender));
-        let (sent, written) = tokio::join!(sent, store.write_pieces(path, pieces));
-        written.and(sent?)
+        // A store that has timed out may still hold the channel, so its error must not wait for the encoder.
+        let sent = async { Ok(blocking(move || lines.send(&sender)).await) };
+        let (sent, ()) = tokio::try_join!(sent, store.write_pieces(path, pieces))?;
+        sent?
     }
 }

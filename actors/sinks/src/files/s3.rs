@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use object_store::{
     ClientOptions, ObjectStore as _, ObjectStoreExt as _, PutMode, RetryConfig,
-    StaticCredentialProvider, WriteMultipart,
+    StaticCredentialProvider,
     aws::{AmazonS3, AmazonS3Builder, AwsCredential},
     client::{HttpClient, HttpConnector},
     path::Path,
@@ -18,7 +18,7 @@ use pgcapture_engine::{
 use tokio::sync::mpsc;
 
 use super::{
-    layout,
+    layout, multipart,
     store::{OPERATION_TIMEOUT, Store},
 };
 use crate::{http, sink::Target};
@@ -37,9 +37,6 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// S3 allows keys of 1,024 bytes, of which the sink's own paths need up to 250.
 const PREFIX_BYTES_MAX: usize = 700;
-
-/// The smallest part of a multipart upload that S3 allows.
-const PART_BYTES: usize = 5 << 20;
 
 pub(super) struct Bucket {
     client: AmazonS3,
@@ -170,41 +167,6 @@ impl Bucket {
         parts.chain(path.split('/').map(Into::into)).collect()
     }
 
-    /// Uploads one part at a time. Content that fits into one part needs only one request.
-    async fn upload(
-        &self,
-        key: &Path,
-        mut pieces: mpsc::Receiver<Bytes>,
-    ) -> object_store::Result<()> {
-        let (mut first, mut bytes) = (Vec::new(), 0);
-        while bytes <= PART_BYTES {
-            let Some(piece) = pieces.recv().await else {
-                return self
-                    .client
-                    .put(key, first.into_iter().collect())
-                    .await
-                    .map(drop);
-            };
-            bytes += piece.len();
-            first.push(piece);
-        }
-        let upload = self.client.put_multipart(key).await?;
-        let mut upload = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
-        for piece in first {
-            upload.put(piece);
-        }
-        while let Some(piece) = pieces.recv().await {
-            if let Err(error) = upload.wait_for_capacity(1).await {
-                if upload.abort().await.is_err() {
-                    tracing::warn!(%key, "cannot abort a failed multipart upload");
-                }
-                return Err(error);
-            }
-            upload.put(piece);
-        }
-        upload.finish().await.map(drop)
-    }
-
     /// Converts an error. A response's body is never quoted, because it can repeat the session token.
     fn error(&self, verb: &str, path: &str, error: &object_store::Error) -> SinkError {
         let subject = format!("cannot {verb} s3://{}/{}", self.name, self.key(path));
@@ -294,7 +256,7 @@ impl Store for Bucket {
         path: &str,
         pieces: mpsc::Receiver<Bytes>,
     ) -> Result<(), SinkError> {
-        let written = self.upload(&self.key(path), pieces).await;
+        let written = multipart::upload(&self.client, &self.key(path), pieces).await;
         written.map_err(|error| self.error("write", path, &error))
     }
 

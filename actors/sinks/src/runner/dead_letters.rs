@@ -68,17 +68,18 @@ fn value_bytes(event: &Event) -> usize {
 /// Returns the JSON of a rejected event. It may exceed `bytes_max` only if it is at most twice as
 /// large as the event, as with `bytea`, because the node reserves memory by the event's size.
 fn event_json(letter: &DeadLetter, bytes_max: usize) -> Result<String, SinkError> {
-    let bytes_max = bytes_max.max(2 * value_bytes(&letter.event) + FRAMING_BYTES_MAX);
-    let mut json = Output::limited(bytes_max);
+    let allowed = bytes_max.max(2 * value_bytes(&letter.event) + FRAMING_BYTES_MAX);
+    let mut json = Output::limited(allowed);
     Json::default().write(&letter.event, &mut json);
-    if json.size() <= bytes_max {
+    if json.size() <= allowed {
         return Ok(json.into_text());
     }
     let (mut error, size) = (letter.to_error(), json.size());
     error.message = format!(
-        "{}; its dead letter would have {size} bytes, and limits.memory allows {bytes_max}; raise \
-         limits.memory and restart the node",
-        error.message
+        "{}; its dead letter of {size} bytes does not fit in memory; make `limits.memory` {} times as \
+         large, and restart the node",
+        error.message,
+        size.div_ceil(bytes_max.max(1))
     );
     Err(error)
 }
@@ -138,6 +139,6 @@ mod tests {
         assert_eq!(count("\u{1}", 7 << 20), Ok(1));
         let error = count("\u{1}", 4 << 20).unwrap_err();
         assert_eq!(error.code.code, "PGC-K12");
-        assert!(error.message.contains("allows 4194304; raise"), "{error}");
+        assert!(error.message.contains("` 2 times as large"), "{error}");
     }
 }

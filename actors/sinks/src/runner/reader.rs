@@ -27,8 +27,9 @@ use crate::host::{Host, Subscription};
 
 const OUTDATED_RANGE: &str = "the sink's target already has newer changes";
 
-const EVICTED: &str =
-    "the target has not accepted a large row in time, while others wait for its memory";
+const EVICTED: &str = "the sink was evicted, because it held a large row for too long while other sinks \
+                       or replicas waited for that memory; if the target is not slow, give the node \
+                       more CPU time or raise `limits.memory`";
 
 /// The position before which the sink must wait, while its target is being verified.
 pub type Gate = watch::Receiver<Option<Lsn>>;

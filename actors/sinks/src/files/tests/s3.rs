@@ -1,13 +1,22 @@
 //! The sink against an S3 server, and the options for S3.
 
-use axum::{Router, http::StatusCode, response::Redirect, routing::any};
+use std::time::Duration;
+
+use axum::{
+    Router,
+    extract::DefaultBodyLimit,
+    http::{Method, StatusCode},
+    response::Redirect,
+    routing::any,
+};
+use bytes::Bytes;
 use pgcapture_engine::sink::settings::Format;
 use pgcapture_harness::{
     Port, Result,
     targets::lake::{DuckDb, S3},
     until,
 };
-use tokio::net::TcpListener;
+use tokio::{net::TcpListener, sync::mpsc, time::timeout};
 
 use super::support::{
     assert_complete, assert_equal_files, check, code, crash, fence, inserts, names, open, resume,
@@ -103,6 +112,37 @@ async fn unsuitable_servers_are_refused_without_quoting_them() -> Result<()> {
     };
     tokio::select! {
         () = checks => Ok(()),
+        ended = axum::serve(listener, router).into_future() => panic!("{ended:?}"),
+    }
+}
+
+#[tokio::test]
+async fn a_cancelled_multipart_upload_is_aborted() -> Result<()> {
+    let (requests, mut received) = mpsc::channel(8);
+    let router = Router::new().fallback(async move |method: Method, _: Bytes| {
+        requests.send(method).await.unwrap();
+        let body =
+            "<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>";
+        ([("etag", "1")], body)
+    });
+    let router = router.layer(DefaultBodyLimit::disable());
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let endpoint = format!("http://{}", listener.local_addr()?);
+    let store = Files::new(target(&endpoint, "s3://lake"))?.store;
+    let checks = async {
+        let (sender, pieces) = mpsc::channel(1);
+        sender.send(vec![0; 6 << 20].into()).await?;
+        let first_part = async { [received.recv().await, received.recv().await] };
+        tokio::select! {
+            ended = store.write_pieces("file", pieces) => panic!("{ended:?}"),
+            methods = first_part => assert_eq!(methods, [Method::POST, Method::PUT].map(Some)),
+        }
+        let next = timeout(Duration::from_mins(1), received.recv()).await?;
+        assert_eq!(next, Some(Method::DELETE));
+        Ok(())
+    };
+    tokio::select! {
+        result = checks => result,
         ended = axum::serve(listener, router).into_future() => panic!("{ended:?}"),
     }
 }
