@@ -64,15 +64,17 @@ async fn rows_that_grow_in_json_stay_within_the_limit() -> Result<()> {
     let options =
         "--option format=debezium --option debezium_schema=true --option flush_interval=5s";
     let add = format!("sink add NAME --to $LAKE/NAME {options}");
-    run_each(&it.node, 2, &add).await?;
+    let sinks = sized(1, 2);
+    run_each(&it.node, sinks, &add).await?;
     let (rows, row_bytes) = (sized(30_000, 200_000), row_bytes_max() - 4_096);
     let inserts = format!(
         "INSERT INTO t SELECT generate_series(1, {rows}), '';
          INSERT INTO t VALUES (0, repeat(chr(1), {row_bytes}))"
     );
     it.server.sql(&inserts).await?;
-    for show in ["sink show n0", "sink show n1"] {
-        it.node.until(show, |it| it["rows"] == rows + 1).await?;
+    for number in 0..sinks {
+        let show = format!("sink show n{number}");
+        it.node.until(&show, |it| it["rows"] == rows + 1).await?;
     }
     assert_within_limit(&it.node).await
 }
