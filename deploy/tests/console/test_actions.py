@@ -22,7 +22,7 @@ def act(visitor: Visitor, label: str, value: str = "") -> list[str]:
     for confirmation in page.get_by_role("checkbox").all():
         confirmation.check()
     page.get_by_role("button", name=label).click()
-    expect(page.locator("#notices")).to_contain_text("Done")
+    expect(page.locator("#done")).to_contain_text("Done")
     return arguments
 
 
@@ -36,6 +36,10 @@ def test_pausing_and_resuming(operator: Visitor, installation: Installation) -> 
         cluster.run(kind, "show", name, "--until=healthy")
         cluster.run(*pause)
         expect(operator.page.locator(".title .badge")).to_have_text("paused")
+        # Updates of the page keep the confirmation, and a reload removes it.
+        expect(operator.page.locator("#done")).to_contain_text(f"Done: resume {kind}")
+        operator.page.reload()
+        expect(operator.page.locator("#done")).to_be_empty()
         cluster.run(*resume)
         cluster.run(kind, "show", name, "--until=healthy")
 

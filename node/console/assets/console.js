@@ -176,7 +176,7 @@ document.addEventListener("click", (event) => {
   }
 });
 
-// The confirmation of an action is shown once.
+// The confirmation of an action stays until the visitor leaves or reloads the page.
 const address = new URL(location.href);
 if (address.searchParams.has("done")) {
   address.searchParams.delete("done");

@@ -53,6 +53,8 @@ pub(crate) struct Context {
     pub(crate) sampled: Option<(Severity, Timestamp)>,
     /// Notices above the content.
     pub(crate) notices: Vec<Html>,
+    /// The confirmation of an action. Updates of the page keep it.
+    pub(crate) done: Option<Html>,
 }
 
 impl Page {

@@ -104,13 +104,14 @@ pub(super) fn respond(
     let mut page = page.unwrap_or_else(|error| Page::of_error(&error));
     let done = Spec::all().find(|it| it.slug == visit.params.get("done"));
     let done = done.map(|it| Notice::new(Severity::Ok, "Done", &it.label.to_lowercase()));
-    let notices = report.and_then(without_quorum).into_iter().chain(done);
+    let notices = report.and_then(without_quorum).into_iter();
     page.context = Context {
         node: visit.shared.settings.node.clone(),
         theme: visit.theme,
         has_session: visit.has_session,
         sampled: report.map(|it| (it.overview.verdict.severity, it.at)),
         notices: notices.map(Html::from).collect(),
+        done: done.map(Html::from),
     };
     page.respond()
 }
