@@ -219,6 +219,8 @@ print_failures() {
         /^ +([0-9]+: |at [.\/])/ { next }
         title && NF { kept[count++] = $0 }
     ' "$logs"/*.log
+    # Long lines can push the titles out as well.
+    sed -n 's/^---- \(.*\) stdout ----$/failed: \1/p' "$logs"/*.log
 }
 
 report() {

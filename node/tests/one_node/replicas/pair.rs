@@ -12,10 +12,11 @@ use crate::PROGRAM;
 /// The command that adds replica `r1`.
 pub(super) const ADD: &str = "replica add r1 --source shop --follow --url $REPLICA";
 
-/// Lists every table with its row count and a hash of its rows.
-const ROWS: &str = "SELECT format('%s %s', oid::regclass, substring(query_to_xml(format(\
-     'SELECT concat(count(*), '' rows '', sum(hashtext(ROW(r.*)::text))) AS a FROM ONLY %s r', oid::regclass), \
-     false, true, '')::text FROM '<a>(.*)</a>')) FROM pg_class WHERE relkind = 'r' AND relpersistence = 'p' \
+/// Returns a script that lists every table with its row count and a hash of its rows. It reads each table in its own
+/// transaction, because a reader that holds many locks deadlocks with replayed DDL on several tables.
+const ROWS_SCRIPT: &str = "SELECT string_agg(format(\
+     'BEGIN; SELECT concat(%L, '' '', count(*), '' rows '', sum(hashtext(ROW(r.*)::text))) FROM ONLY %1$s r; COMMIT', \
+     oid::regclass), '; ') FROM pg_class WHERE relkind = 'r' AND relpersistence = 'p' \
      AND oid >= 16384 AND relnamespace::regnamespace::text <> 'pgcapture'";
 
 /// Lists every table with `INHERITS`, with its columns and the origin of each.
@@ -81,18 +82,15 @@ impl Pair {
     /// Returns the count and hash, from each side, of every table whose rows differ.
     pub(super) async fn row_differences(&self) -> Result<Vec<String>> {
         let rows = async |server: &Server| -> Result<BTreeSet<String>> {
-            Ok(server
-                .sql(ROWS)
-                .await?
-                .into_iter()
-                .flatten()
-                .flatten()
-                .collect())
+            let session = server.session("postgres").await?;
+            let rows = session.sql(&session.value(ROWS_SCRIPT).await?).await?;
+            Ok(rows.into_iter().flatten().flatten().collect())
         };
         let (here, there) = (
             rows(&self.harness.server).await?,
             rows(&self.replica).await?,
         );
+        ensure!(!here.is_empty(), "the source has no table");
         Ok(here.symmetric_difference(&there).cloned().collect())
     }
 
