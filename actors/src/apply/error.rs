@@ -62,7 +62,9 @@ pub enum ApplyError {
     #[error("{0}")]
     Conflict(Box<Conflict>),
     /// Other sinks or logical replicas need the memory that a large row takes.
-    #[error("the database has not accepted a large row in time, while others wait for its memory")]
+    #[error(
+        "the database was slow to accept a large row, and other replicas or sinks needed the memory"
+    )]
     Evicted,
     /// A change log entry cannot be decoded.
     #[error(transparent)]

@@ -140,21 +140,17 @@ impl Reporter {
             }
             ReplicaHealth::Lagging { lag } => {
                 let lag_seconds = lag.as_secs_f64();
-                tracing::warn!(
-                    replica,
-                    lag_seconds,
-                    "replica lag is too high; dumps are waiting"
-                );
+                tracing::warn!(replica, lag_seconds, "replica lag is too high for dumps");
             }
             ReplicaHealth::Busy { what, .. } => {
-                tracing::info!(replica, what, "replica is busy; dumps are waiting");
+                tracing::info!(replica, what, "replica is too busy for dumps");
             }
             ReplicaHealth::Unusable { code, what } => {
                 tracing::warn!(
                     replica,
                     code,
                     error = what,
-                    "replica cannot be used; dumps are waiting"
+                    "replica cannot be used for dumps"
                 );
             }
         }
