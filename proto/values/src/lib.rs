@@ -9,6 +9,7 @@ mod buffer;
 mod builtin;
 pub mod calendar;
 pub mod from_text;
+pub mod growth;
 pub mod guess;
 pub mod json;
 mod nested;

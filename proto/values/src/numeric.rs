@@ -70,6 +70,15 @@ impl<'a> Numeric<'a> {
         Some(numeric)
     }
 
+    /// Returns how many more digits the text has than are stored, to within a few.
+    pub(crate) fn implied_zeros(&self) -> usize {
+        if !matches!(self.sign, POSITIVE | NEGATIVE) {
+            return 0;
+        }
+        let whole = usize::try_from(self.weight).map_or(0, |weight| 4 * (weight + 1));
+        (whole + usize::from(self.scale)).saturating_sub(4 * self.digits.len())
+    }
+
     /// Appends the number with all its digits, as PostgreSQL prints it.
     pub fn write(&self, out: &mut String) {
         match self.sign {

@@ -17,11 +17,11 @@ use crate::{
 const BOX_OID: u32 = 603;
 
 /// Flag bits in the first byte of a range.
-const EMPTY: u8 = 0x01;
+pub(crate) const EMPTY: u8 = 0x01;
 const LOWER_INCLUDED: u8 = 0x02;
 const UPPER_INCLUDED: u8 = 0x04;
-const NO_LOWER: u8 = 0x08;
-const NO_UPPER: u8 = 0x10;
+pub(crate) const NO_LOWER: u8 = 0x08;
+pub(crate) const NO_UPPER: u8 = 0x10;
 
 /// Appends the text of `value`. NULL is empty.
 pub fn write(types: &Types, value: Value<'_>, out: &mut String) {

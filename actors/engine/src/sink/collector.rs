@@ -314,8 +314,9 @@ impl Collector {
             let (mapping, is_new_mapping) =
                 self.mapping((change.schema, change.table), is_delete)?;
             let mapped = mapping.apply(change, message.dump_position.is_some());
-            let mapped = mapped.map_err(|_| malformed())?;
+            let (mapped, growth) = mapped.map_err(|_| malformed())?;
             self.note_table(mapping, is_new_mapping);
+            self.open.bytes += growth;
             self.add_rows(message, mapped)?;
         }
         Ok(is_barrier)
@@ -399,6 +400,11 @@ impl Collector {
             Mapped::Undecided(row) => {
                 let reason = "the row filter needs an unchanged TOASTed value; set the table to \
                               REPLICA IDENTITY FULL";
+                return self.reject(message, row, reason);
+            }
+            Mapped::TooLong(row) => {
+                let reason = "the row's numeric values, such as 1e100000, have over a million zeros \
+                              as text, and a dead letter omits these values; exclude their column";
                 return self.reject(message, row, reason);
             }
         };

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use hmac::{Hmac, Mac as _};
-use pgcapture_values::{Value, text};
+use pgcapture_values::{Value, growth, text};
 use sha2::Sha256;
 
 use super::{
@@ -24,6 +24,9 @@ use crate::{
 /// The key of the mask `hash`.
 pub(super) type HashKey = Hmac<Sha256>;
 
+/// The most [growth] of one row. A row of 1 MB could otherwise need gigabytes as text.
+const GROWTH_MAX: usize = 1 << 20;
+
 /// The rules for one schema of one table.
 #[derive(Debug)]
 pub(super) struct Mapping {
@@ -31,6 +34,8 @@ pub(super) struct Mapping {
     pub(super) table: Arc<Table>,
     /// The source column and the mask of each column of `table`. `None` if rows pass unchanged.
     outputs: Option<Vec<(usize, Option<Mask>)>>,
+    /// The source columns that can contain a `numeric`, and that are written or hashed.
+    growing: Vec<usize>,
     filters: Vec<BoundPredicate>,
     hash_key: Option<HashKey>,
 }
@@ -45,6 +50,8 @@ pub(super) enum Mapped {
     Incomplete(Option<Row>, Row),
     /// The row filter depends on a value that the change does not have.
     Undecided(Row),
+    /// The text of the row's numbers is too long. The row lacks the values that have them.
+    TooLong(Row),
 }
 
 impl Mapping {
@@ -77,8 +84,13 @@ impl Mapping {
         };
         let is_changed =
             outputs.len() < source.columns.len() || outputs.iter().any(|(_, mask)| mask.is_some());
+        let growing = outputs.iter().filter_map(|(index, mask)| {
+            let is_possible = growth::is_possible(source.columns.get(*index)?.type_oid);
+            (is_possible && matches!(mask, None | Some(Mask::Hash))).then_some(*index)
+        });
         Ok(Self {
             table: Arc::new(table),
+            growing: growing.collect(),
             outputs: is_changed.then_some(outputs),
             filters,
             hash_key: hash_key.cloned(),
@@ -93,33 +105,66 @@ impl Mapping {
         checked.map_err(|reason| rule_mismatch(&self.source, &reason))
     }
 
+    /// Also returns the [growth] of the values, which counts towards the size of a batch.
     pub(super) fn apply(
         &self,
         change: &Change<'_>,
         is_dumped: bool,
-    ) -> Result<Mapped, MalformedBatch> {
+    ) -> Result<(Mapped, usize), MalformedBatch> {
         let old = self.old_cells(change)?;
-        if change.operation == relations::Operation::Delete {
-            return Ok(match self.matches(&old) {
-                Some(false) => Mapped::Nothing,
-                Some(true) | None => {
-                    Mapped::One(self.row(Operation::Delete, Cells::default(), old))
-                }
-            });
-        }
-        let new = self.new_cells(change, &old)?;
-        let operation = match change.operation {
-            _ if is_dumped => Operation::Read,
-            relations::Operation::Insert => Operation::Insert,
-            relations::Operation::Update | relations::Operation::Delete => {
-                return Ok(self.update(new, old));
-            }
+        let (operation, new) = match change.operation {
+            relations::Operation::Delete => (Operation::Delete, Cells::default()),
+            _ if is_dumped => (Operation::Read, self.new_cells(change, &old)?),
+            relations::Operation::Insert => (Operation::Insert, self.new_cells(change, &old)?),
+            relations::Operation::Update => (Operation::Update, self.new_cells(change, &old)?),
         };
-        Ok(match self.matches(&new) {
-            Some(true) => Mapped::One(self.row(operation, new, Cells::default())),
-            Some(false) => Mapped::Nothing,
-            None => Mapped::Undecided(self.row(operation, new, Cells::default())),
-        })
+        let growing = self.growing.iter();
+        let growth = growing
+            .map(|index| self.growth(&new, *index) + self.growth(&old, *index))
+            .sum();
+        if growth > GROWTH_MAX {
+            return Ok((self.too_long(operation, &new, &old), 0));
+        }
+        let mapped = match operation {
+            Operation::Update => self.update(new, old),
+            Operation::Delete => match self.matches(&old) {
+                Some(false) => Mapped::Nothing,
+                Some(true) | None => Mapped::One(self.row(operation, new, old)),
+            },
+            Operation::Insert | Operation::Read => match self.matches(&new) {
+                Some(true) => Mapped::One(self.row(operation, new, Cells::default())),
+                Some(false) => Mapped::Nothing,
+                None => Mapped::Undecided(self.row(operation, new, Cells::default())),
+            },
+        };
+        Ok((mapped, growth))
+    }
+
+    fn growth(&self, cells: &Cells, index: usize) -> usize {
+        let source = &self.source;
+        let cell = source.columns.get(index).zip(cells.get(index));
+        let value = cell.and_then(|(column, cell)| source.value(column, cell));
+        value.map_or(0, |value| growth::of(&source.types, value))
+    }
+
+    fn too_long(&self, operation: Operation, new: &Cells, old: &Cells) -> Mapped {
+        // Without its old row, an updated row may have been in the filter, unless its key rules that out.
+        let key = (operation == Operation::Update && old.is_empty()).then(|| self.key_only(new));
+        let is_filtered = |cells: &Cells| cells.is_empty() || self.matches(cells) == Some(false);
+        if is_filtered(new) && is_filtered(key.as_ref().unwrap_or(old)) {
+            return Mapped::Nothing;
+        }
+        let shortened = |cells: &Cells| {
+            if cells.is_empty() {
+                return Cells::default();
+            }
+            let keep = |(index, cell)| match self.growth(cells, index) {
+                0 => cell,
+                _ => Cell::Absent,
+            };
+            cells.iter().enumerate().map(keep).collect()
+        };
+        Mapped::TooLong(self.row(operation, shortened(new), shortened(old)))
     }
 
     fn update(&self, new: Cells, old: Cells) -> Mapped {

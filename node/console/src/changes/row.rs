@@ -12,7 +12,7 @@ use pgcapture_engine::{
     lsn::{Lsn, PgTime},
 };
 use pgcapture_proto::pgcapture::{CaptureMessage, Change, Field, change::Operation, field};
-use pgcapture_values::{Types, Value, text};
+use pgcapture_values::{Types, Value, growth, text};
 
 /// A larger value is not converted to text.
 const VALUE_BYTES_MAX: usize = 1 << 20;
@@ -259,12 +259,13 @@ fn bytes_of(field: &Field) -> Option<&[u8]> {
 
 /// Returns the value as PostgreSQL prints it, or `None` for NULL.
 pub(super) fn text_of(field: &Field, types: &Types) -> Option<String> {
-    let length = bytes_of(field)?.len();
+    let value = Value::from_field(types, field);
+    let length = bytes_of(field)?.len() + growth::of(types, value);
     if length > VALUE_BYTES_MAX {
         return Some(format!("… ({})", human_bytes(length as u64)));
     }
     let mut out = String::new();
-    text::write(types, Value::from_field(types, field), &mut out);
+    text::write(types, value, &mut out);
     Some(out)
 }
 
@@ -320,6 +321,20 @@ mod tests {
             vec![field("id", "7"), field("state", state)],
             Vec::new(),
         )
+    }
+
+    #[test]
+    fn a_small_value_with_a_huge_text_is_shown_by_its_size() {
+        let header = [1, 0, 1700, 100, 1].map(i32::to_be_bytes).concat();
+        let number = [0, 10, 1, 25_000, 0, 0, 1].map(i16::to_be_bytes).concat();
+        let array = [header, number.repeat(100)].concat();
+        let field = Field {
+            oid: 1231,
+            value: Some(field::Value::Binary(array.into())),
+            ..Field::default()
+        };
+        let text = text_of(&field, &Types::default()).unwrap();
+        assert!(text.starts_with("… (9.5 MiB"), "{text:.40}");
     }
 
     #[test]

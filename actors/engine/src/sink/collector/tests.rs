@@ -714,3 +714,51 @@ fn the_rename_of_an_unseen_table_is_a_certain_move() {
     assert!(work[0].moved[0].is_certain);
     assert_eq!(work[0].moved[0].former_name, Some(TableName::public("a")));
 }
+
+/// An insert whose `bio` is an array of `count` numbers with 10,000 zeros each.
+fn insert_numbers(session: &mut Session, count: i32) -> CaptureMessage {
+    let columns = [("id", INT8), ("name", TEXT), ("bio", 1231)];
+    let tables = &mut session.collector.tables;
+    tables.set(&schema("users", 1, &columns), false);
+    let header = [1, 0, 1700, count, 1].map(i32::to_be_bytes).concat();
+    let number = [0, 10, 1, 2_500, 0, 0, 1].map(i16::to_be_bytes).concat();
+    let array = [header, number.repeat(count.try_into().unwrap())].concat();
+    let mut message = insert(1);
+    let bio = &mut message.change.as_mut().unwrap().new[2];
+    (bio.oid, bio.value) = (1231, Some(field::Value::Binary(array.into())));
+    message
+}
+
+#[test]
+fn the_text_of_numbers_counts_towards_the_size_of_a_batch() {
+    let mut session = Session::new(&[]);
+    let message = insert_numbers(&mut session, 2);
+    assert_eq!(session.batches(vec![message; 3]).len(), 3);
+}
+
+#[test]
+fn a_row_whose_numbers_are_too_long_is_rejected_unless_the_sink_omits_them() {
+    let run = |pairs: &[(&str, &str)]| {
+        let mut session = Session::new(pairs);
+        let message = insert_numbers(&mut session, 200);
+        (session.work([message]).pop(), session)
+    };
+    for pairs in [
+        &[][..],
+        &[("mask", "public.users.bio=hash"), ("mask_key", "env:K")],
+    ] {
+        let error = run(pairs).1.failure();
+        assert_eq!(error.code.code, "PGC-K12");
+        assert!(error.message.contains("over a million zeros"), "{error}");
+    }
+    let work = run(&[("dead_letter", "file:///dead")]).0.unwrap();
+    assert_eq!(describe(&work.dead_letters[0].event), "Insert 1,ann,?");
+    assert!(work.batch.events.is_empty());
+    for (option, count) in [
+        (("exclude_columns", "public.users.bio"), 1),
+        (("mask", "public.users.bio=null"), 1),
+        (("filter", "public.users: id > 1"), 0),
+    ] {
+        assert_eq!(run(&[option]).0.unwrap().batch.events.len(), count);
+    }
+}

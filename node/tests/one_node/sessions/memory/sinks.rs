@@ -79,6 +79,24 @@ async fn rows_that_grow_in_json_stay_within_the_limit() -> Result<()> {
     assert_within_limit(&it.node).await
 }
 
+/// As text, the narrow rows have 160 MB or more, and the row with the array has 1 GB.
+#[tokio::test(flavor = "multi_thread")]
+async fn numbers_with_a_long_text_stay_within_the_limit() -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, a numeric, b numeric, many numeric[])";
+    let it = SinkFixture::configured(schema, &limits()).await?;
+    let add = "sink add lake --to $LAKE/lake --option flush_interval=1s";
+    it.node.run(add).await?;
+    let rows = sized(800, 4_000);
+    let inserts = format!(
+        "INSERT INTO t SELECT n, n * 1e100000, n * 1e100000 FROM generate_series(1, {rows}) AS n;
+         INSERT INTO t (id, many) VALUES (0, array_fill(1e100000, '{{10000}}'))"
+    );
+    it.server.sql(&inserts).await?;
+    let halted = it.until_error("lake", "halted", "PGC-K12").await?;
+    assert_eq!(halted["rows"], rows);
+    assert_within_limit(&it.node).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn webhooks_that_are_down_keep_no_large_rows() -> Result<()> {
     if !Receiver::available()? {
