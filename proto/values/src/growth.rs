@@ -1,7 +1,7 @@
-//! Measures how much larger a value's text is than its binary format, without writing the text.
+//! Measures how much the numbers in a value grow as text, without writing the text.
 //!
-//! Only `numeric` can grow more than a few times, because it does not store zeros at its ends. The
-//! number `1e100000` has 10 bytes, and its text has 100 kB.
+//! A `numeric` does not store the zeros at its ends. The number `1e100000` has 10 bytes, and its text
+//! has 100 kB.
 
 use crate::{
     reader::Reader,
@@ -10,8 +10,9 @@ use crate::{
     value::Value,
 };
 
-/// The zeros of each number that are not counted, so that ordinary numbers have no growth.
-const ORDINARY_ZEROS: usize = 64;
+/// The zeros of each number that are not counted. With these, its text is at most twice as large as
+/// the number is in an array.
+const ORDINARY_ZEROS: usize = 24;
 
 /// Returns whether a value of this type can contain a `numeric`.
 #[must_use]
@@ -20,7 +21,7 @@ pub fn is_possible(oid: u32) -> bool {
     matches!(oid, 1700 | 3906 | 4532 | 1231 | 3907 | 6151 | 10_000..)
 }
 
-/// Returns how many zeros the numbers in `value` have only in their text, beyond 64 per number.
+/// Returns how many zeros the numbers in `value` have only in their text, beyond 24 per number.
 #[must_use]
 pub fn of(types: &Types, value: Value<'_>) -> usize {
     if let Value::Numeric(number) = value {
@@ -103,7 +104,7 @@ mod tests {
         let (types, not_a_number) = (Types::default(), [0, 0, 0x7f, 0, 0xC0, 0, 0, 0]);
         for bytes in [
             &number(0, 0)[..],
-            &number(9, 18),
+            &number(1, 18),
             &number(-5, 20),
             &not_a_number,
         ] {

@@ -402,10 +402,15 @@ impl Collector {
                               REPLICA IDENTITY FULL";
                 return self.reject(message, row, reason);
             }
-            Mapped::TooLong(row) => {
-                let reason = "the row's numeric values, such as 1e100000, have over a million zeros \
-                              as text, and a dead letter omits these values; exclude their column";
-                return self.reject(message, row, reason);
+            Mapped::TooLong(row, column) => {
+                let mut reason = format!(
+                    "the old and new values have numbers such as 1e100000, with over a million zeros \
+                     as text, mostly in the column \"{column}\"; exclude it, or mask it with null"
+                );
+                if self.options.settings.dead_letter.is_some() {
+                    reason.push_str("; this event lacks those values, so do not replay it");
+                }
+                return self.reject(message, row, &reason);
             }
         };
         let is_rejected = self.options.settings.rejects_unchanged

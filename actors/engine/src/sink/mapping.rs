@@ -50,8 +50,9 @@ pub(super) enum Mapped {
     Incomplete(Option<Row>, Row),
     /// The row filter depends on a value that the change does not have.
     Undecided(Row),
-    /// The text of the row's numbers is too long. The row lacks the values that have them.
-    TooLong(Row),
+    /// The text of the row's numbers is too long. The row lacks the values that have them, and the
+    /// name is that of the column with the most text.
+    TooLong(Row, String),
 }
 
 impl Mapping {
@@ -118,12 +119,17 @@ impl Mapping {
             relations::Operation::Insert => (Operation::Insert, self.new_cells(change, &old)?),
             relations::Operation::Update => (Operation::Update, self.new_cells(change, &old)?),
         };
-        let growing = self.growing.iter();
-        let growth = growing
-            .map(|index| self.growth(&new, *index) + self.growth(&old, *index))
-            .sum();
+        let of_column = |index: &usize| self.growth(&new, *index) + self.growth(&old, *index);
+        let growth = self.growing.iter().map(of_column).sum();
         if growth > GROWTH_MAX {
-            return Ok((self.too_long(operation, &new, &old), 0));
+            let largest = self.growing.iter().max_by_key(|index| of_column(index));
+            let column = largest.and_then(|index| self.source.columns.get(*index));
+            let name = column.ok_or(MalformedBatch)?.name.clone();
+            let row = self.shortened(operation, &new, &old);
+            return Ok((
+                row.map_or(Mapped::Nothing, |row| Mapped::TooLong(row, name)),
+                0,
+            ));
         }
         let mapped = match operation {
             Operation::Update => self.update(new, old),
@@ -147,14 +153,15 @@ impl Mapping {
         value.map_or(0, |value| growth::of(&source.types, value))
     }
 
-    fn too_long(&self, operation: Operation, new: &Cells, old: &Cells) -> Mapped {
+    /// Returns the row without its values that grow, or `None` if the filter excludes the row.
+    fn shortened(&self, operation: Operation, new: &Cells, old: &Cells) -> Option<Row> {
         // Without its old row, an updated row may have been in the filter, unless its key rules that out.
         let key = (operation == Operation::Update && old.is_empty()).then(|| self.key_only(new));
         let is_filtered = |cells: &Cells| cells.is_empty() || self.matches(cells) == Some(false);
         if is_filtered(new) && is_filtered(key.as_ref().unwrap_or(old)) {
-            return Mapped::Nothing;
+            return None;
         }
-        let shortened = |cells: &Cells| {
+        let shorten = |cells: &Cells| {
             if cells.is_empty() {
                 return Cells::default();
             }
@@ -164,7 +171,7 @@ impl Mapping {
             };
             cells.iter().enumerate().map(keep).collect()
         };
-        Mapped::TooLong(self.row(operation, shortened(new), shortened(old)))
+        Some(self.row(operation, shorten(new), shorten(old)))
     }
 
     fn update(&self, new: Cells, old: Cells) -> Mapped {

@@ -54,8 +54,8 @@ impl Collector {
             let (mapping, _) = self.mapping((change.schema, change.table), false)?;
             match mapping.apply(&change, true).map(|(mapped, _)| mapped) {
                 Ok(Mapped::Nothing) => {}
-                Ok(Mapped::One(row) | Mapped::Undecided(row) | Mapped::TooLong(row)) => {
-                    rows.push(row)
+                Ok(Mapped::One(row) | Mapped::Undecided(row) | Mapped::TooLong(row, _)) => {
+                    rows.push(row);
                 }
                 Ok(Mapped::KeyChange(_) | Mapped::Incomplete(..)) | Err(_) => {
                     return Err(malformed());

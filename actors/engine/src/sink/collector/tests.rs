@@ -749,7 +749,7 @@ fn a_row_whose_numbers_are_too_long_is_rejected_unless_the_sink_omits_them() {
     ] {
         let error = run(pairs).1.failure();
         assert_eq!(error.code.code, "PGC-K12");
-        assert!(error.message.contains("over a million zeros"), "{error}");
+        assert!(error.message.contains("the column \"bio\""), "{error}");
     }
     let work = run(&[("dead_letter", "file:///dead")]).0.unwrap();
     assert_eq!(describe(&work.dead_letters[0].event), "Insert 1,ann,?");
