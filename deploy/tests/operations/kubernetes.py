@@ -5,6 +5,7 @@ import os
 import secrets
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +47,14 @@ class Kubernetes:
     def create(self, resource: dict[str, Any]) -> None:
         self.kubectl("create", "--filename=-", stdin=json.dumps(resource))
 
+    def wait_for_schemas(self) -> None:
+        """Has the server build its OpenAPI documents, which it does on the first request after a change.
+
+        On a busy machine that takes longer than the fixed timeout with which kubectl and Helm validate a resource.
+        """
+        for version in ("v2", "v3"):
+            eventually(partial(self.kubectl, "get", f"--raw=/openapi/{version}"))
+
     def define_custom_resources(self) -> None:
         """Defines the kinds of cert-manager and the Prometheus Operator, without their schemas."""
         schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
@@ -67,6 +76,7 @@ class Kubernetes:
         ]
         self.create({"apiVersion": "v1", "kind": "List", "items": definitions})
         eventually(lambda: self.kubectl("wait", "crd", "--all", "--for=condition=Established"))
+        self.wait_for_schemas()
 
 
 @contextmanager
@@ -115,4 +125,5 @@ def run_kubernetes(directory: Path) -> Iterator[Kubernetes]:
         (directory / "kubeconfig").write_text(json.dumps(config))
         kubernetes = Kubernetes(directory)
         eventually(lambda: kubernetes.kubectl("get", "--raw=/readyz"))
+        kubernetes.wait_for_schemas()
         yield kubernetes
