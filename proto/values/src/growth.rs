@@ -1,153 +1,239 @@
-//! Measures how much the numbers in a value grow as text, without writing the text.
+//! Estimates how much a value grows as text, without writing the whole text.
 //!
-//! A `numeric` does not store the zeros at its ends. The number `1e100000` has 10 bytes, and its text
-//! has 100 kB.
+//! Most values at most double. Some grow far more:
+//!
+//! - A `numeric` does not store the zeros at its ends, so `1e100000` has 10 bytes.
+//! - A `bit varying` grows eightfold, and a `polygon` about threefold.
+//! - Each level of nested composites doubles the quotes inside it, so 30 levels need a gigabyte.
 
 use crate::{
-    reader::Reader,
-    text::{EMPTY, NO_LOWER, NO_UPPER},
-    types::{Types, range_subtype},
+    array::{Array, Item},
+    compound::{self, Compound, Range},
+    text,
+    types::Types,
     value::Value,
 };
 
-/// The zeros of each number that are not counted. With these, its text is at most twice as large as
-/// the number is in an array.
-const ORDINARY_ZEROS: usize = 24;
+/// Values up to this size are measured by writing them, unless they are numbers or contain other values.
+const SMALL_BYTES_MAX: usize = 64;
 
-/// Returns whether a value of this type can contain a `numeric`.
+/// The text that any value may have beyond twice its size.
+const ORDINARY_BYTES: usize = 64;
+
+/// A value that is nested more deeply has a text of at least 2^64 quotes.
+const DEPTH_MAX: usize = 64;
+
+/// The longest bounds of an array, such as `[0:1][-5:5]=`.
+const BOUNDS_BYTES_MAX: usize = 6 * "[-2147483648:-2147483648]".len() + 1;
+
+/// Returns whether the values of this built-in type, and of its arrays, never need to be measured.
+/// Their text has at most about three times their size, and a sink writes their arrays in pieces.
 #[must_use]
-pub fn is_possible(oid: u32) -> bool {
-    // `numeric`, its range, its multirange, their arrays, and any type that is not built in.
-    matches!(oid, 1700 | 3906 | 4532 | 1231 | 3907 | 6151 | 10_000..)
+pub const fn is_ordinary(oid: u32) -> bool {
+    matches!(
+        oid,
+        16 | 17 | 19
+            ..=21
+                | 23
+                | 25
+                | 26
+                | 114
+                | 142
+                | 700
+                | 701
+                | 1042
+                | 1043
+                | 1082
+                | 1083
+                | 1114
+                | 1184
+                | 2950
+                | 3802
+    )
 }
 
-/// Returns how many zeros the numbers in `value` have only in their text, beyond 24 per number.
+/// Returns by how much the text of a binary value can exceed twice its size. The result saturates.
 #[must_use]
-pub fn of(types: &Types, value: Value<'_>) -> usize {
-    if let Value::Numeric(number) = value {
-        number.implied_zeros().saturating_sub(ORDINARY_ZEROS)
-    } else if let Value::Array(array) = value {
-        let items = Value::items(types, array);
-        items.map(|item| of(types, item)).sum()
-    } else if let Value::Other { oid, bytes } = value {
-        let mut total = 0;
-        // The text of a malformed value is written up to the error, so its first members count.
-        let _complete = members(types, oid, bytes, &mut |oid, bytes| {
-            total += of(types, Value::decode(types, oid, bytes));
-        });
-        total
+pub fn of(types: &Types, oid: u32, bytes: &[u8]) -> usize {
+    let value = Value::decode(types, oid, bytes);
+    let can_grow = if let Value::Other { oid, .. } = value {
+        let is_long_built_in = bytes.len() > SMALL_BYTES_MAX && types.layout(oid).is_none();
+        is_long_built_in || Compound::of(types, oid).is_some()
     } else {
-        0
-    }
-}
-
-/// Visits the members of a composite, or the bounds of a range or multirange.
-fn members(types: &Types, oid: u32, bytes: &[u8], visit: &mut dyn FnMut(u32, &[u8])) -> Option<()> {
-    let (kind, subtype) = match (oid, types.layout(oid)) {
-        (_, Some(layout)) => (&*layout.kind, layout.made_of),
-        (3906, None) => ("r", range_subtype(oid)?),
-        (4532, None) => ("m", range_subtype(oid)?),
-        (_, None) => return Some(()),
+        matches!(value, Value::Numeric(_) | Value::Array(_))
     };
-    let mut reader = Reader(bytes);
-    match kind {
-        "c" => (0..reader.u32()?).try_for_each(|_| {
-            let oid = reader.u32()?;
-            if let Some(member) = reader.length_prefixed()? {
-                visit(oid, member);
-            }
-            Some(())
-        }),
-        "r" => bounds(subtype, bytes, visit),
-        "m" => {
-            (0..reader.u32()?).try_for_each(|_| bounds(subtype, reader.length_prefixed()??, visit))
+    if !can_grow {
+        return 0;
+    }
+    let size = Measure::new(types).value(value, 0);
+    size.bytes.saturating_sub(2 * bytes.len() + ORDINARY_BYTES)
+}
+
+/// An upper bound of a text's size.
+#[derive(Clone, Copy, Debug, Default)]
+struct Size {
+    bytes: usize,
+    /// The number of quotes and backslashes.
+    escapes: usize,
+    /// Whether the text is certain to stay unquoted inside another value.
+    is_plain: bool,
+}
+
+fn count_escapes(bytes: &[u8]) -> usize {
+    bytes.iter().filter(|it| matches!(it, b'"' | b'\\')).count()
+}
+
+impl Size {
+    const fn new(bytes: usize, escapes: usize) -> Self {
+        Self {
+            bytes,
+            escapes,
+            is_plain: false,
         }
-        _ => Some(()),
+    }
+
+    fn of_text(text: &str) -> Self {
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-+".contains(&byte);
+        Self {
+            is_plain: !text.is_empty()
+                && !text.eq_ignore_ascii_case("null")
+                && text.bytes().all(is_plain),
+            ..Self::new(text.len(), count_escapes(text.as_bytes()))
+        }
+    }
+
+    /// Returns the size as a member of another value.
+    const fn quoted(self) -> Self {
+        if self.is_plain {
+            return self;
+        }
+        let added = self.escapes.saturating_add(2);
+        Self::new(
+            self.bytes.saturating_add(added),
+            self.escapes.saturating_add(added),
+        )
+    }
+
+    /// Adds a member and its separator.
+    const fn push(&mut self, member: Self) {
+        self.bytes = self.bytes.saturating_add(member.bytes).saturating_add(1);
+        self.escapes = self.escapes.saturating_add(member.escapes);
     }
 }
 
-fn bounds(subtype: u32, range: &[u8], visit: &mut dyn FnMut(u32, &[u8])) -> Option<()> {
-    let mut reader = Reader(range);
-    let [flags] = reader.array()?;
-    for missing in [NO_LOWER, NO_UPPER] {
-        if flags & (EMPTY | missing) == 0 {
-            visit(subtype, reader.length_prefixed()??);
+struct Measure<'t> {
+    types: &'t Types,
+    scratch: String,
+}
+
+impl<'t> Measure<'t> {
+    const fn new(types: &'t Types) -> Self {
+        Self {
+            types,
+            scratch: String::new(),
         }
     }
-    Some(())
+
+    fn value(&mut self, value: Value<'_>, depth: usize) -> Size {
+        if depth > DEPTH_MAX {
+            Size::new(usize::MAX, usize::MAX)
+        } else if let Value::Numeric(number) = value {
+            Size {
+                is_plain: true,
+                ..Size::new(number.text_bytes_max(), 0)
+            }
+        } else if let Value::Text(text) | Value::Json(text) = value {
+            Size::of_text(text)
+        } else if let Value::Bytea(bytes) = value {
+            Size::new(2 * bytes.len() + 2, 1)
+        } else if let Value::Array(array) = value {
+            let mut size = self.dimension(array, depth);
+            if array.index_ranges().any(|(first, _)| first != 1) {
+                size.push(Size::new(BOUNDS_BYTES_MAX, 0));
+            }
+            size
+        } else if let Value::Other { oid, bytes } = value {
+            self.other(oid, bytes, depth)
+        } else {
+            self.written(value)
+        }
+    }
+
+    fn written(&mut self, value: Value<'_>) -> Size {
+        self.scratch.clear();
+        text::write(self.types, value, &mut self.scratch);
+        Size::of_text(&self.scratch)
+    }
+
+    fn member(&mut self, oid: u32, bytes: Option<&[u8]>, depth: usize) -> Size {
+        bytes.map_or_else(Size::default, |bytes| {
+            let value = Value::decode(self.types, oid, bytes);
+            self.value(value, depth + 1).quoted()
+        })
+    }
+
+    fn dimension(&mut self, array: Array<'_>, depth: usize) -> Size {
+        let mut size = Size::new("{}".len(), 0);
+        for item in array.raw_items() {
+            size.push(match item {
+                Item::Null => Size::new("NULL".len(), 0),
+                Item::Array(inner) => self.dimension(inner, depth),
+                Item::Element { oid, bytes } => self.member(oid, Some(bytes), depth),
+            });
+        }
+        size
+    }
+
+    fn range(&mut self, subtype: u32, range: Range<'_>, depth: usize) -> Size {
+        let mut size = Size::new("empty".len() - 2, 0);
+        for bound in [range.lower, range.upper] {
+            size.push(self.member(subtype, bound, depth));
+        }
+        size
+    }
+
+    fn other(&mut self, oid: u32, bytes: &[u8], depth: usize) -> Size {
+        let mut size = Size::new("()".len(), 0);
+        let complete = match Compound::of(self.types, oid) {
+            Some(Compound::Composite) => compound::members(bytes, |_, oid, member| {
+                size.push(self.member(oid, member, depth));
+            }),
+            Some(Compound::Range(subtype)) => {
+                Range::parse(bytes).map(|range| size = self.range(subtype, range, depth))
+            }
+            Some(Compound::Multirange(subtype)) => compound::ranges(bytes, |_, range| {
+                size.push(self.range(subtype, range, depth));
+            }),
+            None if bytes.len() <= SMALL_BYTES_MAX => {
+                return self.written(Value::Other { oid, bytes });
+            }
+            None => return self.long_scalar(oid, bytes),
+        };
+        // A malformed value is written up to its error, and then again in hexadecimal.
+        if complete.is_none() {
+            size.push(self.value(Value::Bytea(bytes), depth));
+        }
+        size
+    }
+
+    fn long_scalar(&self, oid: u32, bytes: &[u8]) -> Size {
+        let (length, layout) = (bytes.len(), self.types.layout(oid));
+        let escapes = || 2 * count_escapes(bytes) + 1;
+        match oid {
+            // `bit` and `bit varying`.
+            1560 | 1562 => Size::new(8 * length, 1),
+            // A point of a `path` or `polygon` has 16 bytes, and its text at most 52.
+            602 | 604 => Size::new(length / 4 * 13 + 13, 1),
+            // The snapshots, `tsvector` and `tsquery`.
+            2970 | 5038 | 3614 | 3615 => Size::new(4 * length, escapes()),
+            // Each key and each value has two quotes, and a length of 4 bytes.
+            _ if layout.is_some_and(|it| it.send == "hstore_send") => {
+                Size::new(2 * length + 2, escapes() + length / 2)
+            }
+            _ => Size::new(2 * length + 2, escapes()),
+        }
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use pgcapture_proto::admin::v1::TypeLayout;
-
-    use super::*;
-    use crate::{buffer::written, text};
-
-    const COMPOSITE: u32 = 20_000;
-
-    /// The number 1 with the given weight and scale.
-    fn number(weight: i16, scale: i16) -> Vec<u8> {
-        [1, weight, 0, scale, 1].map(i16::to_be_bytes).concat()
-    }
-
-    fn words(words: &[u32]) -> Vec<u8> {
-        words.iter().flat_map(|it| it.to_be_bytes()).collect()
-    }
-
-    fn counted(value: &[u8]) -> Vec<u8> {
-        [&words(&[value.len().try_into().unwrap()]), value].concat()
-    }
-
-    #[test]
-    fn ordinary_numbers_do_not_grow() {
-        let (types, not_a_number) = (Types::default(), [0, 0, 0x7f, 0, 0xC0, 0, 0, 0]);
-        for bytes in [
-            &number(0, 0)[..],
-            &number(1, 18),
-            &number(-5, 20),
-            &not_a_number,
-        ] {
-            assert_eq!(of(&types, Value::decode(&types, 1700, bytes)), 0);
-        }
-    }
-
-    #[test]
-    fn the_growth_is_nearly_the_length_of_the_text() {
-        let mut types = Types::default();
-        types.add_layouts([TypeLayout {
-            oid: COMPOSITE,
-            kind: "c".to_owned(),
-            ..TypeLayout::default()
-        }]);
-        let large = counted(&number(2_500, 0));
-        let range = [&[0][..], &large, &large].concat();
-        let array = [
-            words(&[1, 1, 1700, 3, 1]),
-            large.repeat(2),
-            words(&[u32::MAX]),
-        ]
-        .concat();
-        let members = [
-            words(&[3, 1231]),
-            counted(&array),
-            words(&[25, u32::MAX, 3906]),
-            counted(&range),
-        ];
-        for (oid, bytes) in [
-            (1700, number(2_500, 0)),
-            (1700, number(-2_500, 10_000)),
-            (1700, number(0, 10_000)),
-            (1231, array),
-            (3906, [&[NO_LOWER][..], &large].concat()),
-            (4532, [words(&[2]), counted(&range).repeat(2)].concat()),
-            (COMPOSITE, members.concat()),
-        ] {
-            let value = Value::decode(&types, oid, &bytes);
-            let length = written(|out| text::write(&types, value, out)).len();
-            let growth = of(&types, value);
-            assert!(is_possible(oid) && length >= 10_000, "{oid}");
-            assert!((length * 99 / 100..length).contains(&growth), "{oid}");
-        }
-    }
-}
+mod tests;

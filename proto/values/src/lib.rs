@@ -8,6 +8,7 @@ pub mod array;
 mod buffer;
 mod builtin;
 pub mod calendar;
+mod compound;
 pub mod from_text;
 pub mod growth;
 pub mod guess;

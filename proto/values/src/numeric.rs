@@ -70,13 +70,13 @@ impl<'a> Numeric<'a> {
         Some(numeric)
     }
 
-    /// Returns how many more digits the text has than are stored, to within a few.
-    pub(crate) fn implied_zeros(&self) -> usize {
+    /// Returns an upper bound of the text's length, which is exact to within a few bytes.
+    pub(crate) fn text_bytes_max(&self) -> usize {
         if !matches!(self.sign, POSITIVE | NEGATIVE) {
-            return 0;
+            return "-Infinity".len();
         }
-        let whole = usize::try_from(self.weight).map_or(0, |weight| 4 * (weight + 1));
-        (whole + usize::from(self.scale)).saturating_sub(4 * self.digits.len())
+        let whole = usize::try_from(self.weight).map_or(1, |weight| 4 * (weight + 1));
+        whole + usize::from(self.scale) + "-.".len()
     }
 
     /// Appends the number with all its digits, as PostgreSQL prints it.

@@ -6,22 +6,16 @@
 use crate::{
     array::{Array, Item},
     buffer::{append, hex, integer},
-    builtin, nested,
-    reader::Reader,
+    builtin,
+    compound::{self, Compound, Range},
+    nested,
     times::{self, Style},
-    types::{Types, range_subtype},
+    types::Types,
     value::Value,
 };
 
 /// The only built-in type whose arrays have another delimiter than a comma.
 const BOX_OID: u32 = 603;
-
-/// Flag bits in the first byte of a range.
-pub(crate) const EMPTY: u8 = 0x01;
-const LOWER_INCLUDED: u8 = 0x02;
-const UPPER_INCLUDED: u8 = 0x04;
-pub(crate) const NO_LOWER: u8 = 0x08;
-pub(crate) const NO_UPPER: u8 = 0x10;
 
 /// Appends the text of `value`. NULL is empty.
 pub fn write(types: &Types, value: Value<'_>, out: &mut String) {
@@ -58,13 +52,21 @@ pub fn write(types: &Types, value: Value<'_>, out: &mut String) {
 /// value is malformed.
 pub(crate) fn write_other(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> bool {
     let start = out.len();
-    for write in [built_in, user_defined] {
+    for write in [compound, built_in, user_defined] {
         if write(types, oid, bytes, out).is_some() {
             return true;
         }
         out.truncate(start);
     }
     false
+}
+
+fn compound(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> Option<()> {
+    match Compound::of(types, oid)? {
+        Compound::Composite => composite(types, bytes, out),
+        Compound::Range(subtype) => Range::parse(bytes).map(|it| range(types, subtype, it, out)),
+        Compound::Multirange(subtype) => multirange(types, subtype, bytes, out),
+    }
 }
 
 fn built_in(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> Option<()> {
@@ -78,8 +80,6 @@ fn built_in(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> Option<(
             }
             Some(())
         }
-        3904 | 3906 | 3908 | 3910 | 3912 | 3926 => range(types, range_subtype(oid)?, bytes, out),
-        4451 | 4532..=4536 => multirange(types, range_subtype(oid)?, bytes, out),
         _ if Types::is_oid_alias(oid) => {
             let object = u32::from_be_bytes(bytes.try_into().ok()?);
             match types.name(oid, object) {
@@ -96,9 +96,6 @@ fn built_in(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> Option<(
 fn user_defined(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> Option<()> {
     let layout = types.layout(oid)?;
     let text = match (&*layout.kind, &*layout.send) {
-        ("c", _) => return composite(types, bytes, out),
-        ("r", _) => return range(types, layout.made_of, bytes, out),
-        ("m", _) => return multirange(types, layout.made_of, bytes, out),
         (_, "hstore_send") => return nested::hstore(bytes, out),
         (_, "ltree_send" | "lquery_send" | "ltxtq_send") => bytes.strip_prefix(&[1])?,
         ("e", _) | (_, "textsend" | "varcharsend" | "bpcharsend" | "citextsend") => bytes,
@@ -139,55 +136,44 @@ fn dimension(types: &Types, array: Array<'_>, delimiter: char, out: &mut String)
 
 /// Formats a composite such as `(7,"a b",)`. A NULL member is empty.
 fn composite(types: &Types, bytes: &[u8], out: &mut String) -> Option<()> {
-    let mut bytes = Reader(bytes);
     out.push('(');
-    for at in 0..bytes.u32()? {
-        out.push_str(if at == 0 { "" } else { "," });
-        let oid = bytes.u32()?;
-        if let Some(member) = bytes.length_prefixed()? {
-            let start = out.len();
-            write(types, Value::decode(types, oid, member), out);
-            nested::quote_member(out, start, "\"\\(),");
-        }
-    }
+    compound::members(bytes, |index, oid, value| {
+        out.extend((index > 0).then_some(','));
+        member(types, oid, value, "\"\\(),", out);
+    })?;
     out.push(')');
-    bytes.end()
-}
-
-/// Formats a range such as `[1,5)` whose subtype is `oid`.
-fn range(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> Option<()> {
-    let mut bytes = Reader(bytes);
-    let [flags] = bytes.array()?;
-    let has = |flag| flags & flag != 0;
-    if has(EMPTY) {
-        out.push_str("empty");
-        return Some(());
-    }
-    let open = if has(LOWER_INCLUDED) { '[' } else { '(' };
-    for (before, is_missing) in [(open, has(NO_LOWER)), (',', has(NO_UPPER))] {
-        out.push(before);
-        if !is_missing {
-            let start = out.len();
-            write(
-                types,
-                Value::decode(types, oid, bytes.length_prefixed()??),
-                out,
-            );
-            nested::quote_member(out, start, "\"\\()[],");
-        }
-    }
-    out.push(if has(UPPER_INCLUDED) { ']' } else { ')' });
     Some(())
 }
 
-/// Formats a multirange such as `{[1,3),[7,9)}`.
-fn multirange(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> Option<()> {
-    let mut bytes = Reader(bytes);
-    out.push('{');
-    for at in 0..bytes.u32()? {
-        out.push_str(if at == 0 { "" } else { "," });
-        range(types, oid, bytes.length_prefixed()??, out)?;
+/// Formats a member or a bound, in quotes if it has whitespace or a `special` character.
+fn member(types: &Types, oid: u32, value: Option<&[u8]>, special: &str, out: &mut String) {
+    if let Some(bytes) = value {
+        let start = out.len();
+        write(types, Value::decode(types, oid, bytes), out);
+        nested::quote_member(out, start, special);
     }
+}
+
+/// Formats a range such as `[1,5)`.
+fn range(types: &Types, subtype: u32, range: Range<'_>, out: &mut String) {
+    if range.is_empty() {
+        return out.push_str("empty");
+    }
+    let open = if range.includes_lower() { '[' } else { '(' };
+    for (before, bound) in [(open, range.lower), (',', range.upper)] {
+        out.push(before);
+        member(types, subtype, bound, "\"\\()[],", out);
+    }
+    out.push(if range.includes_upper() { ']' } else { ')' });
+}
+
+/// Formats a multirange such as `{[1,3),[7,9)}`.
+fn multirange(types: &Types, subtype: u32, bytes: &[u8], out: &mut String) -> Option<()> {
+    out.push('{');
+    compound::ranges(bytes, |index, it| {
+        out.extend((index > 0).then_some(','));
+        range(types, subtype, it, out);
+    })?;
     out.push('}');
     Some(())
 }
@@ -195,7 +181,10 @@ fn multirange(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> Option
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::buffer::written;
+    use crate::{
+        buffer::written,
+        compound::{LOWER_INCLUDED, NO_UPPER},
+    };
 
     fn counted(value: &[u8]) -> Vec<u8> {
         [&u32::try_from(value.len()).unwrap().to_be_bytes(), value].concat()
@@ -251,7 +240,7 @@ mod tests {
         assert_eq!(rendered, "(1,\"a \"\"b\",)");
         let from_one = [&[LOWER_INCLUDED | NO_UPPER][..], &one].concat();
         assert_eq!(
-            written(|out| range(&types, 23, &from_one, out).unwrap()),
+            written(|out| compound(&types, 3904, &from_one, out).unwrap()),
             "[1,)"
         );
         let both = [&[0, 0, 0, 1][..], &counted(&from_one)].concat();

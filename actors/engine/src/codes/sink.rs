@@ -59,9 +59,10 @@ pub const EXISTS: ErrorCode = ErrorCode {
 pub const UNAVAILABLE: ErrorCode = ErrorCode {
     code: "PGC-K05",
     title: "the sink's target is unavailable",
-    text: "The target cannot be reached, did not respond in time, or reported a temporary error. The \
-           sink retries with back-off. Its changes wait in the change log.",
-    next: "check the target and the network between it and the node",
+    text: "The target cannot be reached, did not respond in time, or reported a temporary error. Or \
+           the sink was evicted, because it held a large row for too long. The sink retries with \
+           back-off. Its changes wait in the change log.",
+    next: "check the target and the network between it and the node, unless the message has other advice",
 };
 
 pub const DENIED: ErrorCode = ErrorCode {
@@ -163,7 +164,7 @@ pub const STALE: ErrorCode = ErrorCode {
     text: "The target may differ from the source, for example after a gap or a statement that rewrote \
            rows. A resync dumps the tables again and then removes older rows. It needs a dump source.",
     next: "run `pgcapture sink resync NAME`, after adding a dump source if there is none \
-           (PGC-E01); or accept the difference with `pgcapture sink resync NAME --dismiss`",
+           (PGC-E01), and after correcting any rows that the sink rejects (PGC-K12); or accept the difference with `pgcapture sink resync NAME --dismiss`",
 };
 
 pub const NOT_RUNNING: ErrorCode = ErrorCode {

@@ -29,7 +29,7 @@ use super::{
     error::SinkError,
     event::{Batch, Batching, Body, DeadLetter, Event, Operation, Row, dump_version},
     frames::{Delivery, Message},
-    mapping::{HashKey, Mapped, Mapping},
+    mapping::{Growth, HashKey, Mapped, Mapping},
     progress::{Moved, Request},
     settings::{OnTruncate, Settings},
 };
@@ -54,6 +54,10 @@ const MESSAGES_PER_ROW: usize = 3;
 
 /// The longest wait with dump rows in the batch, whose range holds a snapshot open.
 const DUMP_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// One row's text may exceed twice the row's size by the memory for one batch, within these bounds.
+const GROWTH_MIN: usize = 1 << 20;
+const GROWTH_MAX: usize = 256 << 20;
 
 /// Logical messages with this prefix are pgcapture's own.
 const OWN_PREFIX: &str = "pgcapture.";
@@ -95,6 +99,8 @@ pub struct Collecting {
 #[derive(Debug)]
 pub struct Collector {
     options: Collecting,
+    /// The memory that the node allows for one batch. The configured size of a batch may be lower.
+    batch_memory: usize,
     hash_key: Option<HashKey>,
     tables: Tables,
     /// The last change that is in the target or in some work.
@@ -107,6 +113,8 @@ pub struct Collector {
     last_rejected_range: Option<u32>,
     rejected_ranges: Vec<u32>,
     failure: Option<SinkError>,
+    /// The commit time of the message that caused `failure`.
+    failed_commit_time: Option<PgTime>,
 }
 
 #[derive(Debug, Default)]
@@ -150,6 +158,7 @@ impl Collector {
         Self {
             hash_key: key.and_then(|key| HashKey::new_from_slice(key).ok()),
             options,
+            batch_memory: GROWTH_MIN,
             tables: Tables::default(),
             position,
             transaction_id: None,
@@ -159,6 +168,7 @@ impl Collector {
             last_rejected_range: None,
             rejected_ranges: Vec::new(),
             failure: None,
+            failed_commit_time: None,
         }
     }
 
@@ -174,10 +184,16 @@ impl Collector {
         self.tables.add_types(layouts);
     }
 
-    /// Lowers the size at which a batch is full.
+    /// Sets the memory for one batch. It caps the size at which a batch is full, and how much a row may
+    /// grow as text.
     pub fn limit_batch_bytes(&mut self, bytes_max: usize) {
+        self.batch_memory = bytes_max;
         let batching = &mut self.options.batching;
         batching.bytes = batching.bytes.min(bytes_max);
+    }
+
+    fn growth_max(&self) -> usize {
+        self.batch_memory.clamp(GROWTH_MIN, GROWTH_MAX)
     }
 
     /// Returns whether the caller should read more messages.
@@ -201,7 +217,8 @@ impl Collector {
     #[must_use]
     pub fn oldest_commit_time(&self) -> Option<PgTime> {
         let mut works = self.sealed.iter().chain([&self.open.work]);
-        works.find_map(|work| work.oldest_commit_time)
+        let collected = works.find_map(|work| work.oldest_commit_time);
+        collected.or(self.failed_commit_time)
     }
 
     /// Returns the next work that is due.
@@ -250,7 +267,7 @@ impl Collector {
             Ok(is_barrier) => is_barrier,
             Err(failure) => {
                 self.seal();
-                self.failure = Some(failure);
+                (self.failure, self.failed_commit_time) = (Some(failure), message.commit_time);
                 return;
             }
         };
@@ -313,7 +330,7 @@ impl Collector {
             let is_delete = change.operation == relations::Operation::Delete;
             let (mapping, is_new_mapping) =
                 self.mapping((change.schema, change.table), is_delete)?;
-            let mapped = mapping.apply(change, message.dump_position.is_some());
+            let mapped = mapping.apply(change, message.dump_position.is_some(), self.growth_max());
             let (mapped, growth) = mapped.map_err(|_| malformed())?;
             self.note_table(mapping, is_new_mapping);
             self.open.bytes += growth;
@@ -402,15 +419,8 @@ impl Collector {
                               REPLICA IDENTITY FULL";
                 return self.reject(message, row, reason);
             }
-            Mapped::TooLong(row, column) => {
-                let mut reason = format!(
-                    "the old and new values have numbers such as 1e100000, with over a million zeros \
-                     as text, mostly in the column \"{column}\"; exclude it, or mask it with null"
-                );
-                if self.options.settings.dead_letter.is_some() {
-                    reason.push_str("; this event lacks those values, so do not replay it");
-                }
-                return self.reject(message, row, &reason);
+            Mapped::TooLong(row, growth) => {
+                return self.reject(message, row, &self.too_long(&growth));
             }
         };
         let is_rejected = self.options.settings.rejects_unchanged
@@ -431,6 +441,29 @@ impl Collector {
             self.open.work.batch.events.push(event);
         }
         Ok(())
+    }
+
+    /// Returns the reason for rejecting a row whose text would not fit in memory.
+    fn too_long(&self, growth: &Growth) -> String {
+        let factor = growth.bytes.div_ceil(self.batch_memory.max(1));
+        let raise = format!("make `limits.memory` {factor} times as large");
+        let omit = "exclude the column or mask it with null";
+        let advice = match (growth.is_key, growth.bytes <= GROWTH_MAX) {
+            (false, true) => format!("{omit}, or {raise}"),
+            (false, false) => omit.to_owned(),
+            (true, true) => raise,
+            (true, false) => "exclude the table from the sink".to_owned(),
+        };
+        let format = match self.options.settings.dead_letter {
+            Some(_) => {
+                "; this event has long values in PostgreSQL's binary format, and omits hashed ones"
+            }
+            None => "",
+        };
+        format!(
+            "its text would not fit in memory, mostly because of the column \"{}\"; {advice}{format}",
+            growth.column
+        )
     }
 
     fn reject(&mut self, message: &Message, row: Row, reason: &str) -> Result<(), SinkError> {

@@ -12,7 +12,7 @@ use super::{
     event::{Operation, Row},
     predicate::BoundPredicate,
     rules::{ColumnPattern, Mask, Rules},
-    table::{Column, TEXT_OID, Table},
+    table::{BYTEA_OID, Column, TEXT_OID, Table},
 };
 use crate::{
     apply::change::{self, Change, Field},
@@ -24,9 +24,6 @@ use crate::{
 /// The key of the mask `hash`.
 pub(super) type HashKey = Hmac<Sha256>;
 
-/// The most [growth] of one row. A row of 1 MB could otherwise need gigabytes as text.
-const GROWTH_MAX: usize = 1 << 20;
-
 /// The rules for one schema of one table.
 #[derive(Debug)]
 pub(super) struct Mapping {
@@ -34,10 +31,18 @@ pub(super) struct Mapping {
     pub(super) table: Arc<Table>,
     /// The source column and the mask of each column of `table`. `None` if rows pass unchanged.
     outputs: Option<Vec<(usize, Option<Mask>)>>,
-    /// The source columns that can contain a `numeric`, and that are written or hashed.
+    /// The source columns whose text can be far larger than their values, and that are written or hashed.
     growing: Vec<usize>,
     filters: Vec<BoundPredicate>,
     hash_key: Option<HashKey>,
+}
+
+/// The [growth] of a row's old and new values together.
+pub(super) struct Growth {
+    pub(super) bytes: usize,
+    /// The column that grows most.
+    pub(super) column: String,
+    pub(super) is_key: bool,
 }
 
 /// What a sink writes for one change.
@@ -50,9 +55,9 @@ pub(super) enum Mapped {
     Incomplete(Option<Row>, Row),
     /// The row filter depends on a value that the change does not have.
     Undecided(Row),
-    /// The text of the row's numbers is too long. The row lacks the values that have them, and the
-    /// name is that of the column with the most text.
-    TooLong(Row, String),
+    /// The row's text would not fit in memory. Its columns with such values have the type `bytea`,
+    /// and hashed ones are absent.
+    TooLong(Row, Growth),
 }
 
 impl Mapping {
@@ -86,8 +91,10 @@ impl Mapping {
         let is_changed =
             outputs.len() < source.columns.len() || outputs.iter().any(|(_, mask)| mask.is_some());
         let growing = outputs.iter().filter_map(|(index, mask)| {
-            let is_possible = growth::is_possible(source.columns.get(*index)?.type_oid);
-            (is_possible && matches!(mask, None | Some(Mask::Hash))).then_some(*index)
+            let column = source.columns.get(*index)?;
+            let is_ordinary =
+                growth::is_ordinary(column.base_type_oid) || !column.enum_labels.is_empty();
+            (!is_ordinary && matches!(mask, None | Some(Mask::Hash))).then_some(*index)
         });
         Ok(Self {
             table: Arc::new(table),
@@ -111,6 +118,7 @@ impl Mapping {
         &self,
         change: &Change<'_>,
         is_dumped: bool,
+        growth_max: usize,
     ) -> Result<(Mapped, usize), MalformedBatch> {
         let old = self.old_cells(change)?;
         let (operation, new) = match change.operation {
@@ -119,15 +127,31 @@ impl Mapping {
             relations::Operation::Insert => (Operation::Insert, self.new_cells(change, &old)?),
             relations::Operation::Update => (Operation::Update, self.new_cells(change, &old)?),
         };
-        let of_column = |index: &usize| self.growth(&new, *index) + self.growth(&old, *index);
-        let growth = self.growing.iter().map(of_column).sum();
-        if growth > GROWTH_MAX {
+        let of_column = |index: &usize| {
+            self.growth(&new, *index)
+                .saturating_add(self.growth(&old, *index))
+        };
+        let growth = self
+            .growing
+            .iter()
+            .map(of_column)
+            .fold(0, usize::saturating_add);
+        if growth > growth_max {
             let largest = self.growing.iter().max_by_key(|index| of_column(index));
             let column = largest.and_then(|index| self.source.columns.get(*index));
-            let name = column.ok_or(MalformedBatch)?.name.clone();
-            let row = self.shortened(operation, &new, &old);
+            let growth = Growth {
+                bytes: growth,
+                column: column.ok_or(MalformedBatch)?.name.clone(),
+                is_key: largest.is_some_and(|index| self.source.key.contains(index)),
+            };
+            let long = self
+                .growing
+                .iter()
+                .copied()
+                .filter(|index| of_column(index) > 0);
+            let row = self.in_binary_format(operation, &new, &old, &long.collect::<Vec<_>>());
             return Ok((
-                row.map_or(Mapped::Nothing, |row| Mapped::TooLong(row, name)),
+                row.map_or(Mapped::Nothing, |row| Mapped::TooLong(row, growth)),
                 0,
             ));
         }
@@ -147,31 +171,59 @@ impl Mapping {
     }
 
     fn growth(&self, cells: &Cells, index: usize) -> usize {
-        let source = &self.source;
-        let cell = source.columns.get(index).zip(cells.get(index));
-        let value = cell.and_then(|(column, cell)| source.value(column, cell));
-        value.map_or(0, |value| growth::of(&source.types, value))
+        match self.source.columns.get(index).zip(cells.get(index)) {
+            Some((column, Cell::Binary(bytes))) => {
+                growth::of(&self.source.types, column.type_oid, bytes)
+            }
+            _ => 0,
+        }
     }
 
-    /// Returns the row without its values that grow, or `None` if the filter excludes the row.
-    fn shortened(&self, operation: Operation, new: &Cells, old: &Cells) -> Option<Row> {
+    /// Returns the row of [`Mapped::TooLong`], or `None` if the filter excludes the row. `long` lists
+    /// source columns.
+    fn in_binary_format(
+        &self,
+        operation: Operation,
+        new: &Cells,
+        old: &Cells,
+        long: &[usize],
+    ) -> Option<Row> {
         // Without its old row, an updated row may have been in the filter, unless its key rules that out.
         let key = (operation == Operation::Update && old.is_empty()).then(|| self.key_only(new));
         let is_filtered = |cells: &Cells| cells.is_empty() || self.matches(cells) == Some(false);
         if is_filtered(new) && is_filtered(key.as_ref().unwrap_or(old)) {
             return None;
         }
-        let shorten = |cells: &Cells| {
-            if cells.is_empty() {
-                return Cells::default();
+        let outputs = self.outputs.iter().flatten();
+        let hashed = outputs.filter(|(index, mask)| mask.is_some() && long.contains(index));
+        let hashed: Vec<usize> = hashed.map(|(index, _)| *index).collect();
+        let [new, old] = [new, old].map(|cells| without(cells, |index| hashed.contains(&index)));
+        let names = long
+            .iter()
+            .filter_map(|index| self.source.columns.get(*index));
+        let names: Vec<&String> = names.map(|column| &column.name).collect();
+        let mut table = Table::clone(&self.table);
+        for column in &mut table.columns {
+            if column.mask.is_none() && names.contains(&&column.name) {
+                (column.type_oid, column.base_type_oid, column.is_array) =
+                    (BYTEA_OID, BYTEA_OID, false);
             }
-            let keep = |(index, cell)| match self.growth(cells, index) {
-                0 => cell,
-                _ => Cell::Absent,
-            };
-            cells.iter().enumerate().map(keep).collect()
-        };
-        Some(self.row(operation, shorten(new), shorten(old)))
+        }
+        Some(Row {
+            table: Arc::new(table),
+            ..self.row(operation, new, old)
+        })
+    }
+
+    /// Turns the row of [`Mapped::TooLong`] into an ordinary row without its long values.
+    pub(super) fn without_long_values(&self, row: Row) -> Row {
+        let is_long = |index: usize| row.table.columns.get(index) != self.table.columns.get(index);
+        Row {
+            table: Arc::clone(&self.table),
+            new: without(&row.new, is_long),
+            old: without(&row.old, is_long),
+            ..row
+        }
     }
 
     fn update(&self, new: Cells, old: Cells) -> Mapped {
@@ -225,11 +277,7 @@ impl Mapping {
     }
 
     fn key_only(&self, cells: &Cells) -> Cells {
-        let keep = |(index, cell)| match self.source.key.contains(&index) {
-            true => cell,
-            false => Cell::Absent,
-        };
-        cells.iter().enumerate().map(keep).collect()
+        without(cells, |index| !self.source.key.contains(&index))
     }
 
     /// Returns one cell per column. `missing` gives the cell of a column that has no field.
@@ -319,6 +367,21 @@ impl Mapping {
         }
         projected.finish()
     }
+}
+
+/// Makes the cells at some indexes absent. A row that does not exist stays empty.
+fn without(cells: &Cells, is_removed: impl Fn(usize) -> bool) -> Cells {
+    if cells.is_empty() {
+        return Cells::default();
+    }
+    let keep = |(index, cell)| {
+        if is_removed(index) {
+            Cell::Absent
+        } else {
+            cell
+        }
+    };
+    cells.iter().enumerate().map(keep).collect()
 }
 
 fn rule_mismatch(table: &Table, reason: &str) -> SinkError {

@@ -12,6 +12,8 @@ use crate::dump::TableName;
 /// OID of the type `text`.
 pub const TEXT_OID: u32 = 25;
 
+pub(super) const BYTEA_OID: u32 = 17;
+
 /// A table after column selection and masking. A changed schema is a new `Arc<Table>`, so sinks can
 /// cache by pointer for as long as they hold the `Arc`.
 #[derive(Clone, Debug)]

@@ -130,6 +130,19 @@ impl ColumnData {
         self.ends.push(self.bytes.len());
     }
 
+    /// Adds the scratch text as a value. A large text is moved if possible, and never kept.
+    fn put_text(&mut self) {
+        if self.text.len() <= DEFAULT_PAGE_SIZE {
+            self.bytes.extend_from_slice(self.text.as_bytes());
+        } else if self.bytes.is_empty() {
+            self.bytes = std::mem::take(&mut self.text).into_bytes();
+        } else {
+            let text = std::mem::take(&mut self.text);
+            self.bytes.extend_from_slice(text.as_bytes());
+        }
+        self.ends.push(self.bytes.len());
+    }
+
     pub(super) fn push_null(&mut self) {
         self.level(0, true);
     }
@@ -283,8 +296,7 @@ impl ColumnData {
             (Scalar::String, value) => {
                 self.text.clear();
                 text::write(types, value, &mut self.text);
-                self.bytes.extend_from_slice(self.text.as_bytes());
-                self.ends.push(self.bytes.len());
+                self.put_text();
             }
             _ => return Err(MALFORMED),
         }

@@ -124,6 +124,8 @@ pub(super) async fn read(
             .and_then(|limit| delivery.split_off(limit));
         collector.limit_batch_bytes(host.batch_bytes_max());
         collector.push(&delivery, started.elapsed());
+        // A rejected row ends the loop before the next report.
+        report_collected(&collector, status);
         for range in collector.take_rejected_ranges() {
             subscription.requeue(range, OUTDATED_RANGE).await?;
         }

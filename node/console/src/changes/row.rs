@@ -260,7 +260,12 @@ fn bytes_of(field: &Field) -> Option<&[u8]> {
 /// Returns the value as PostgreSQL prints it, or `None` for NULL.
 pub(super) fn text_of(field: &Field, types: &Types) -> Option<String> {
     let value = Value::from_field(types, field);
-    let length = bytes_of(field)?.len() + growth::of(types, value);
+    let length = match field.value.as_ref()? {
+        field::Value::Binary(bytes) => {
+            growth::of(types, field.oid, bytes).saturating_add(bytes.len())
+        }
+        field::Value::Text(text) => text.len(),
+    };
     if length > VALUE_BYTES_MAX {
         return Some(format!("… ({})", human_bytes(length as u64)));
     }

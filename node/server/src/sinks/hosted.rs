@@ -66,6 +66,9 @@ pub(crate) struct Running {
     gate: Gate,
     /// `None` if the stored options do not parse.
     task: Option<Task<()>>,
+    /// Keeps a halted sink in the count that divides the memory. Otherwise each sink that rejects a row
+    /// would raise the limit of the next.
+    _host: Option<Arc<NodeHost>>,
 }
 
 impl JobKind for Sinks {
@@ -163,6 +166,7 @@ impl Sinks {
                     status,
                     gate,
                     task: None,
+                    _host: None,
                 };
             }
         };
@@ -174,7 +178,7 @@ impl Sinks {
             is_position_removed: Arc::default(),
             running: Arc::clone(&self.services.running),
         });
-        let limit = gate.limit();
+        let (limit, counted) = (gate.limit(), Arc::clone(&host));
         let task = spawn(TaskKind::Sinks, &sink.name, async move {
             let run = Box::pin(runner::run(definition, host, status_tx.clone(), limit));
             if AssertUnwindSafe(run).catch_unwind().await.is_err() {
@@ -194,6 +198,7 @@ impl Sinks {
             status,
             gate,
             task: Some(task),
+            _host: Some(counted),
         }
     }
 

@@ -39,7 +39,7 @@ pub(crate) struct Services {
     /// Runs the commits that must finish even if their sink stops.
     pub(crate) operations: TaskTracker,
     pub(crate) memory_limit: MemoryLimit,
-    /// Counts the running sinks, each of which holds a clone.
+    /// Counts the sinks that run or have halted, each of which holds a clone.
     pub(crate) running: Arc<()>,
 }
 

@@ -111,6 +111,8 @@ impl Sinks {
             progress,
         };
         let mut previewer = definition.previewer(&access).await?;
+        // The sink may have written rows while it was the node's only one.
+        previewer.limit_batch_bytes(services.memory_limit.sink_batch(1));
         let run = Box::pin(verifier.run(&mut *inspector, &mut previewer));
         let found = cancel.run_until_cancelled(run).await;
         verifier.gate.open();

@@ -52,11 +52,13 @@ impl Collector {
             };
             let change = Change::parse(change).map_err(|_| malformed())?;
             let (mapping, _) = self.mapping((change.schema, change.table), false)?;
-            match mapping.apply(&change, true).map(|(mapped, _)| mapped) {
+            match mapping
+                .apply(&change, true, self.growth_max())
+                .map(|(mapped, _)| mapped)
+            {
                 Ok(Mapped::Nothing) => {}
-                Ok(Mapped::One(row) | Mapped::Undecided(row) | Mapped::TooLong(row, _)) => {
-                    rows.push(row);
-                }
+                Ok(Mapped::One(row) | Mapped::Undecided(row)) => rows.push(row),
+                Ok(Mapped::TooLong(row, _)) => rows.push(mapping.without_long_values(row)),
                 Ok(Mapped::KeyChange(_) | Mapped::Incomplete(..)) | Err(_) => {
                     return Err(malformed());
                 }

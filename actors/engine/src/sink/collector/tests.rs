@@ -737,23 +737,28 @@ fn the_text_of_numbers_counts_towards_the_size_of_a_batch() {
 }
 
 #[test]
-fn a_row_whose_numbers_are_too_long_is_rejected_unless_the_sink_omits_them() {
+fn a_row_whose_text_is_too_long_is_rejected_unless_the_sink_omits_the_column() {
     let run = |pairs: &[(&str, &str)]| {
         let mut session = Session::new(pairs);
         let message = insert_numbers(&mut session, 200);
         (session.work([message]).pop(), session)
     };
-    for pairs in [
-        &[][..],
-        &[("mask", "public.users.bio=hash"), ("mask_key", "env:K")],
-    ] {
+    let hashed = [("mask", "public.users.bio=hash"), ("mask_key", "env:K")];
+    for (pairs, value) in [(&[][..], "\\x0000000100000000000006a4"), (&hashed, "?")] {
         let error = run(pairs).1.failure();
         assert_eq!(error.code.code, "PGC-K12");
         assert!(error.message.contains("the column \"bio\""), "{error}");
+        assert!(error.message.ends_with("2 times as large"), "{error}");
+        let (work, _) = run(&[pairs, &[("dead_letter", "file:///dead")]].concat());
+        let work = work.unwrap();
+        let letter = describe(&work.dead_letters[0].event);
+        assert!(letter.starts_with(&format!("Insert 1,ann,{value}")));
+        assert!(work.batch.events.is_empty());
     }
-    let work = run(&[("dead_letter", "file:///dead")]).0.unwrap();
-    assert_eq!(describe(&work.dead_letters[0].event), "Insert 1,ann,?");
-    assert!(work.batch.events.is_empty());
+    let mut session = Session::new(&[]);
+    session.collector.limit_batch_bytes(2 << 20);
+    let message = insert_numbers(&mut session, 200);
+    assert_eq!(session.batches(vec![message]).len(), 1);
     for (option, count) in [
         (("exclude_columns", "public.users.bio"), 1),
         (("mask", "public.users.bio=null"), 1),

@@ -7,11 +7,12 @@ use pgcapture_harness::{
         kafka::Kafka,
         webhook::{Receiver, SECRET},
     },
+    until,
 };
 
 use super::{
-    assert_within_limit, backlog, insert, limits, limits_with_rows_of, row_bytes_max, run_each,
-    sized,
+    assert_within_limit, backlog, insert, limits, limits_with_rows_of, metric, row_bytes_max,
+    run_each, sized,
 };
 use crate::{
     T,
@@ -94,6 +95,62 @@ async fn numbers_with_a_long_text_stay_within_the_limit() -> Result<()> {
     it.server.sql(&inserts).await?;
     let halted = it.until_error("lake", "halted", "PGC-K12").await?;
     assert_eq!(halted["rows"], rows);
+    assert_within_limit(&it.node).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_halted_sink_keeps_its_share_of_memory_and_reports_its_lag() -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, many numeric[])";
+    let it = SinkFixture::configured(schema, &limits()).await?;
+    run_each(&it.node, 4, "sink add NAME --to $LAKE/NAME").await?;
+    it.node.run("sink pause n3").await?;
+    let insert = "INSERT INTO t VALUES (0, array_fill(1e100000, '{100}'))";
+    it.server.sql(insert).await?;
+    for name in ["n0", "n1", "n2"] {
+        it.until_error(name, "halted", "PGC-K12").await?;
+    }
+    // 10 MB of text need this many times a quarter of the memory for batches.
+    let advice = format!("`limits.memory` {} times as large", sized(10, 4));
+    it.node.run("sink resume n3").await?;
+    let halted = it.until_error("n3", "halted", "PGC-K12").await?;
+    assert!(halted.to_string().contains(&advice), "{halted}");
+    let lag = "pgcapture_sink_lag_seconds{sink=\"n3\",source=\"shop\"}";
+    until("the lag of the halted sink", async || {
+        match metric(&it.node, lag).await {
+            Ok(seconds) if seconds > 0.0 => Ok(()),
+            found => Err(format!("{found:?}")),
+        }
+    })
+    .await
+}
+
+/// The first row has nearly the longest text that the limit allows, and the others have far more.
+#[tokio::test(flavor = "multi_thread")]
+async fn values_that_grow_as_text_are_written_or_kept_as_dead_letters() -> Result<()> {
+    let schema = "CREATE TYPE level0 AS (a text);
+         DO $$ BEGIN FOR n IN 1..30 LOOP
+             EXECUTE format('CREATE TYPE level%s AS (a level%s)', n, n - 1);
+         END LOOP; END $$;
+         CREATE TABLE t (id int PRIMARY KEY, bits varbit, nested level30)";
+    let it = SinkFixture::configured(schema, &limits()).await?;
+    let add =
+        "sink add lake --to $LAKE/lake --option flush_interval=1s --option dead_letter=$LAKE/dead";
+    it.node.run(add).await?;
+    let row_bytes = row_bytes_max() - 4_096;
+    let bits = |bytes: u64| format!("('x' || repeat('a5', {bytes}))::varbit");
+    let nested = (0..=30).fold("'x'".to_owned(), |inner, n| {
+        format!("ROW({inner})::level{n}")
+    });
+    let inserts = format!(
+        "INSERT INTO t VALUES (1, {}, NULL), (2, {}, NULL), (3, NULL, {nested}), (4, NULL, NULL)",
+        bits(row_bytes / 12),
+        bits(row_bytes)
+    );
+    it.server.sql(&inserts).await?;
+    let shown = it.node.until("sink show lake", |it| {
+        it["rows"] == 2 && it["dead_letters"] == 2
+    });
+    shown.await?;
     assert_within_limit(&it.node).await
 }
 
