@@ -1,3 +1,5 @@
+//! Compares the estimates with the texts that are really written.
+
 use pgcapture_proto::admin::v1::TypeLayout;
 use proptest::prelude::*;
 
