@@ -145,36 +145,39 @@ cargo_steps() {
         cargo doc --workspace --lib --no-deps --locked
 }
 
+# Runs the tests that are not written in Rust, side by side. Their clusters, Prometheus and Chromium use CPU time for as
+# long as they run, as Pulsar does in the Rust tests. The two sets therefore cost less one after the other.
+# Sets `has_failed` on a failure.
+installation_steps() {
+    local name
+    local -A started
+    start_job step "tests of the Python client" python_client_tests >"$logs/client" 2>&1
+    started[client]=$job
+    start_job step "tests of the alerts, the dashboard and the Helm chart" operations_tests >"$logs/operations" 2>&1
+    started[operations]=$job
+    start_job step "tests of the console" console_tests >"$logs/console" 2>&1
+    started[console]=$job
+    start_job step "tests of the packages" package_tests "$target/$profile/pgcapture" >"$logs/packages" 2>&1
+    started[packages]=$job
+    for name in client operations console packages; do
+        await_job "${started[$name]}" || has_failed=true
+        cat "$logs/$name" >&2
+    done
+}
+
 # test_steps OPTIONS…: runs the tests and `cargo_steps` side by side. Both run to their end, even if the other fails.
 # Sets `has_failed` on a failure.
 test_steps() {
-    local bin other_majors=() cargo_job operations_job packages_job console_job
+    local bin other_majors=() cargo_job
     for bin in "${PGCAPTURE_PG_OLDER_BIN:-}" "${PGCAPTURE_PG_NEWER_BIN:-}"; do
         if [[ -n $bin ]]; then other_majors+=(--also-on "$(postgres_major "$bin")" "$bin"); fi
     done
     start_job cargo_steps >"$logs/cargo-steps" 2>&1
     cargo_job=$job
-    if ! $fast; then
-        start_job step "tests of the alerts, the dashboard and the Helm chart" operations_tests >"$logs/operations" 2>&1
-        operations_job=$job
-        start_job step "tests of the packages" package_tests "$target/$profile/pgcapture" >"$logs/packages" 2>&1
-        packages_job=$job
-        start_job step "tests of the console" console_tests >"$logs/console" 2>&1
-        console_job=$job
-    fi
+    if ! $fast; then installation_steps; fi
     start_job step "tests: unit, property, contract, end to end, examples" \
         run_binaries tests --skip "$quickstart_test" "${other_majors[@]}" "$@"
     await_job "$job" || has_failed=true
-    if ! $fast; then
-        start_job step "tests of the Python client" python_client_tests
-        await_job "$job" || has_failed=true
-        await_job "$operations_job" || has_failed=true
-        cat "$logs/operations" >&2
-        await_job "$packages_job" || has_failed=true
-        cat "$logs/packages" >&2
-        await_job "$console_job" || has_failed=true
-        cat "$logs/console" >&2
-    fi
     say "waiting for the steps that ran beside the tests; their output follows"
     await_job "$cargo_job" || has_failed=true
     cat "$logs/cargo-steps" >&2

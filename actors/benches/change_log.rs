@@ -1,6 +1,6 @@
 //! Benchmarks of the embedded change log: durable appends, sequential reads and recovery.
 //!
-//! Run with `cargo bench -p pgcapture-actors --bench log`. Files are written to the target
+//! Run with `cargo bench -p pgcapture-actors --bench change_log`. Files are written to the target
 //! directory, so the results depend on that disk. Each row is 200 bytes. CPU time is measured for
 //! the whole process, from `/proc/self/stat`, and is printed next to criterion's results.
 
