@@ -163,6 +163,9 @@ impl GatewayHandle {
     /// Like [`Self::subscribe`], for a consumer that writes large batches. The session may leave
     /// `window` unacknowledged for any time, instead of its share of `limits.in_flight`.
     ///
+    /// The gateway keeps no copy of the unacknowledged changes. The session therefore waits until it
+    /// has the subscription to itself, and ends if it requeues a change.
+    ///
     /// # Errors
     ///
     /// See [`Self::subscribe`].

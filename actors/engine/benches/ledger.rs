@@ -32,6 +32,7 @@ fn delivered() -> Ledger {
     let terms = SessionLimits {
         unacked_max: COUNT as usize,
         ack_timeout: None,
+        is_exclusive: false,
     };
     ledger.join(SESSION, terms);
     for first in (1..=COUNT).step_by(PART as usize) {

@@ -202,6 +202,7 @@ async fn open(
             |it| it.messages,
         ),
         ack_timeout: options.ack_timeout.or(ack_timeout),
+        is_exclusive: window.is_some(),
     };
     let mut membership = Membership::join(&subscription, hub, &options, terms).await?;
     membership.window_bytes = window.map(|it| it.bytes);

@@ -81,6 +81,7 @@ impl Membership {
         // so that their timeouts do not add up.
         let opening = async { Ok(subscription.opening.lock().await) };
         let _opening = with_deadline(deadline, opening).await?;
+        with_deadline(deadline, until_admitted(subscription, terms)).await?;
         if let Some(membership) = Self::enter(subscription, hub, options, terms, None)? {
             return Ok(membership);
         }
@@ -203,6 +204,7 @@ impl Membership {
         match next {
             Next::Changes(room) => self.changes(&mut puller.filter, room).await,
             Next::Rows(room) => Ok(self.rows(puller, room).await),
+            Next::End => Err(CaptureError::Failed),
             Next::Redeliver(_) | Next::Wait => pending().await,
         }
     }
@@ -340,6 +342,22 @@ struct OpenDeadline {
     at: Instant,
     /// The configured timeout, for the error message.
     timeout: Duration,
+}
+
+/// Waits while the connected sessions exclude a new one. The caller must hold the `opening` lock, so
+/// that no other session joins afterwards.
+async fn until_admitted(
+    subscription: &SharedSubscription,
+    terms: SessionLimits,
+) -> Result<(), LogError> {
+    loop {
+        let mut changed = std::pin::pin!(subscription.changed.notified());
+        changed.as_mut().enable();
+        if !subscription.with(|state| state.tracker.excludes(terms)) {
+            return Ok(());
+        }
+        changed.await;
+    }
 }
 
 /// Loads the cursor or creates it. A new cursor is durable before anything is delivered.

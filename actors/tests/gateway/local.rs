@@ -17,6 +17,7 @@ use pgcapture_actors::{
 };
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
+    delivery::ledger::{Ack, AckKind, Capacity},
     log::batch::{BatchBuilder, EntryKind},
     lsn::{Lsn, PgTime},
 };
@@ -64,18 +65,32 @@ async fn gateway() -> GatewayHandle {
 
 /// Opens a session at the oldest change, with one numeric parameter.
 async fn subscribe(gateway: &GatewayHandle, name: &str, number: f64) -> LocalSession {
+    gateway.subscribe(init(name, number)).await.unwrap()
+}
+
+async fn subscribe_exclusively(gateway: &GatewayHandle) -> LocalSession {
+    let window = Capacity {
+        messages: 10,
+        bytes: 1_000,
+    };
+    gateway
+        .subscribe_with_window(init("BatchSize", 2.0), window)
+        .await
+        .unwrap()
+}
+
+fn init(name: &str, number: f64) -> CaptureInit {
     let fields = [
         ("Start", Kind::StringValue("earliest".to_owned())),
         (name, Kind::NumberValue(number)),
     ];
     let fields = fields.map(|(name, kind)| (name.to_owned(), Value { kind: Some(kind) }));
-    let init = CaptureInit {
+    CaptureInit {
         uri: "shop".to_owned(),
         parameters: Some(Struct {
             fields: fields.into(),
         }),
-    };
-    gateway.subscribe(init).await.unwrap()
+    }
 }
 
 async fn receive(session: &mut LocalSession, count: usize) -> Vec<CaptureMessage> {
@@ -123,5 +138,42 @@ fn a_session_follows_its_credit_and_reports_why_it_ended() {
         let end = session.next_batch().await;
         let is_drained = matches!(end, Err(CaptureError::Ended(EndReason::Draining)));
         assert!(is_drained, "{end:?}");
+    });
+}
+
+#[test]
+fn the_successor_of_an_exclusive_session_gets_its_unacknowledged_rows() {
+    for is_successor_exclusive in [false, true] {
+        run(async move {
+            let gateway = gateway().await;
+            let mut first = subscribe_exclusively(&gateway).await;
+            let messages = receive(&mut first, 3).await;
+            first.ack(&messages[..1]).await.unwrap();
+            let mut second = match is_successor_exclusive {
+                true => subscribe_exclusively(&gateway).await,
+                false => subscribe(&gateway, "BatchSize", 2.0).await,
+            };
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            drop(first);
+            assert_eq!(receive(&mut second, 2).await, messages[1..]);
+        });
+    }
+}
+
+#[test]
+fn an_exclusive_session_ends_when_it_requeues_a_change() {
+    run(async {
+        let gateway = gateway().await;
+        let mut session = subscribe_exclusively(&gateway).await;
+        receive(&mut session, 3).await;
+        let requeue = Ack {
+            checkpoint: Checkpoint::new(Lsn(20), 1),
+            kind: AckKind::Requeue,
+        };
+        session.send_ack(requeue).await.unwrap();
+        assert!(matches!(
+            session.next_batch().await,
+            Err(CaptureError::Failed)
+        ));
     });
 }

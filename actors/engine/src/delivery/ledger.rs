@@ -129,6 +129,13 @@ impl Ledger {
         for span in self.spans.values() {
             match span {
                 Span::Done { .. } => collector.has_done = true,
+                // No acknowledged range can begin or end inside such a batch.
+                Span::Open(in_flight) if in_flight.is_wholly_open() => {
+                    let slots = &in_flight.body.slots;
+                    for slot in slots.first().into_iter().chain(slots.last()) {
+                        collector.open(slot.checkpoint, runs_max);
+                    }
+                }
                 Span::Open(in_flight) => {
                     for (mark, slot) in in_flight.states.iter().zip(&in_flight.body.slots) {
                         // Compaction may have removed acknowledged entries before any remaining
@@ -363,9 +370,40 @@ impl Ledger {
         if let Owner::Session(owner) = owner
             && let Some(holdings) = self.sessions.get_mut(&owner)
         {
-            holdings.release(key, length);
+            holdings.release(key, 1, length);
         }
         if in_flight.open_count == 0 {
+            self.close_span(key);
+        }
+        true
+    }
+
+    /// Acknowledges the batch at `key` in one step, if it ends at or before `end` and the session holds
+    /// all of its open slots. Returns their number.
+    fn finish_batch(
+        &mut self,
+        key: Checkpoint,
+        session: SessionId,
+        end: Checkpoint,
+    ) -> Option<usize> {
+        let Span::Open(in_flight) = self.spans.get(&key)? else {
+            return None;
+        };
+        let (count, bytes) = (in_flight.open_count, in_flight.open_bytes);
+        let holdings = self.sessions.get_mut(&session)?;
+        if in_flight.body.slots.last()?.checkpoint > end || holdings.held.get(&key)?.count < count {
+            return None;
+        }
+        holdings.release(key, count, bytes);
+        self.open_count -= count;
+        self.open_bytes -= bytes;
+        self.close_span(key);
+        Some(count)
+    }
+
+    /// Replaces a fully acknowledged batch with a `Done` span.
+    fn close_span(&mut self, key: Checkpoint) {
+        if let Some(Span::Open(in_flight)) = self.spans.get(&key) {
             self.retained_bytes -= in_flight.body.bytes.len();
             let done = Span::Done {
                 last: in_flight.last,
@@ -374,7 +412,6 @@ impl Ledger {
             self.spans.insert(key, done);
             self.merge_done_span(key);
         }
-        true
     }
 
     /// Merges a `Done` span with adjacent `Done` spans. A leading span advances the low watermark

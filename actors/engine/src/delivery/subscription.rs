@@ -75,6 +75,8 @@ pub struct Subscription {
     /// The committed position while no session is connected. `None` until it is loaded.
     cursor: Option<Cursor>,
     mode: Mode,
+    /// Whether the connected session is [exclusive](SessionLimits::is_exclusive).
+    is_exclusive: bool,
     splice: Splice,
     /// The connected sessions, each with its reader kind.
     sessions: BTreeMap<SessionId, Reader>,
@@ -104,6 +106,8 @@ pub enum Next {
     Rows(Capacity),
     /// Take the next part of the change log before [`Splice::limit`].
     Changes(Capacity),
+    /// End the session, because it is exclusive and a change is due for redelivery.
+    End,
     /// Wait for a notification.
     Wait,
 }
@@ -135,13 +139,21 @@ impl Subscription {
         self.ledger = Some(Ledger::restore(cursor, mode == Mode::Ordered));
         self.cursor = None;
         self.mode = mode;
+        self.is_exclusive = false;
         self.opened_at = end;
         self.misses_updates = false;
         (self.acked_count, self.acked_at) = (0, None);
     }
 
-    /// Registers a session. Returns `None` if the ledger must be opened first. The check and the
-    /// join are one step, because the last session may leave at any moment.
+    /// Returns whether a new session must wait until the connected sessions have left.
+    #[must_use]
+    pub fn excludes(&self, terms: SessionLimits) -> bool {
+        !self.sessions.is_empty() && (self.is_exclusive || terms.is_exclusive)
+    }
+
+    /// Registers a session that is not [excluded](Self::excludes). Returns `None` if the ledger must be
+    /// opened first. The check and the join are one step, because the last session may leave at any
+    /// moment.
     ///
     /// # Errors
     ///
@@ -157,6 +169,7 @@ impl Subscription {
         if options.mode != self.mode {
             return Err(ModeMismatch(self.mode));
         }
+        self.is_exclusive |= terms.is_exclusive;
         self.last_session += 1;
         let session = SessionId(self.last_session);
         ledger.join(session, terms);
@@ -227,6 +240,9 @@ impl Subscription {
         let Some(ledger) = &mut self.ledger else {
             return (Next::Wait, None);
         };
+        if self.is_exclusive && ledger.next_due().is_some() {
+            return (Next::End, None);
+        }
         let take_max = if self.sessions.len() > 1 && self.mode == Mode::Shared {
             SHARED_TAKE_MAX
         } else {
@@ -274,8 +290,11 @@ impl Subscription {
 
     /// Records that the next part of the change log was handed to a session. Parts must arrive in
     /// log order.
-    pub fn admit(&mut self, session: SessionId, part: Part, now: Duration) {
+    pub fn admit(&mut self, session: SessionId, mut part: Part, now: Duration) {
         self.saving.moved();
+        if self.is_exclusive {
+            part.body = Arc::new(part.body.without_payloads());
+        }
         if let Some(ledger) = &mut self.ledger {
             ledger.admit(session, part, now);
         }

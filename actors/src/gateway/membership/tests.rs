@@ -73,6 +73,7 @@ fn subscription(hub: &Hub, consumer: &str) -> Arc<SharedSubscription> {
 const TERMS: SessionLimits = SessionLimits {
     unacked_max: 10,
     ack_timeout: None,
+    is_exclusive: false,
 };
 
 fn hub(load_takes: Duration) -> Arc<Hub> {

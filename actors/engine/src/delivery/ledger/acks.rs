@@ -118,6 +118,10 @@ impl Ledger {
             .collect();
         let acked_before = applied.acked_count;
         for key in keys {
+            if let Some(count) = self.finish_batch(key, session, checkpoint) {
+                applied.acked_count += count as u64;
+                continue;
+            }
             for index in self.held_slots(key, session, |slot| slot <= checkpoint) {
                 applied.acked_count += u64::from(self.finish_slot(key, index));
             }

@@ -15,6 +15,9 @@ pub struct SessionLimits {
     pub unacked_max: usize,
     /// A message that is not acknowledged within this time is redelivered.
     pub ack_timeout: Option<Duration>,
+    /// The session has its subscription to itself, and gets no change twice. Unacknowledged changes
+    /// then need not stay in memory, because the next session reads them from the change log.
+    pub is_exclusive: bool,
 }
 
 /// A session's remaining capacity.
@@ -65,11 +68,11 @@ impl InFlightState {
         held.since = now;
     }
 
-    pub(super) fn release(&mut self, key: Checkpoint, bytes: usize) {
-        self.unacked -= 1;
+    pub(super) fn release(&mut self, key: Checkpoint, count: usize, bytes: usize) {
+        self.unacked -= count;
         self.bytes -= bytes;
         if let Some(held) = self.held.get_mut(&key) {
-            held.count -= 1;
+            held.count -= count;
             if held.count == 0 {
                 self.held.remove(&key);
             }

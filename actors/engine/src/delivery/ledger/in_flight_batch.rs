@@ -59,6 +59,15 @@ impl BatchBody {
         self
     }
 
+    /// Returns the slots alone, which are enough to track acknowledgements.
+    #[must_use]
+    pub fn without_payloads(&self) -> Self {
+        Self {
+            bytes: Bytes::new(),
+            slots: self.slots.clone(),
+        }
+    }
+
     /// Copies the slots whose index satisfies `is_retained` into a new buffer.
     #[must_use]
     pub fn compact(&self, is_retained: impl Fn(usize) -> bool) -> Self {
@@ -145,6 +154,10 @@ impl InFlightBatch {
             commit_time,
             is_compacted: false,
         }
+    }
+
+    pub(super) const fn is_wholly_open(&self) -> bool {
+        !self.is_compacted && self.open_count == self.states.len()
     }
 
     /// Finds the slot of `checkpoint`. Tries `hint` first, because consumers mostly acknowledge in

@@ -189,7 +189,7 @@ impl Ledger {
             return 0;
         };
         if let Some(holdings) = self.sessions.get_mut(&owner) {
-            holdings.release(key, slot.length as usize);
+            holdings.release(key, 1, slot.length as usize);
         }
         let due = if self.is_ordered { Duration::ZERO } else { due };
         self.requeued.insert((due, slot.checkpoint));

@@ -53,6 +53,7 @@ fn join(ledger: &mut Ledger, session: u32) {
     let terms = SessionLimits {
         unacked_max: 1_000,
         ack_timeout: Some(100 * MS),
+        is_exclusive: false,
     };
     ledger.join(SessionId(session), terms);
 }

@@ -202,6 +202,7 @@ impl Simulation {
         let terms = SessionLimits {
             unacked_max: 1_000,
             ack_timeout: Some(TIMEOUT),
+            is_exclusive: false,
         };
         let joined = self.subscription.join(&options, terms).unwrap();
         let id = joined.unwrap();
@@ -336,6 +337,7 @@ impl Simulation {
             }
             Next::Rows(room) => self.send_rows(session, id, room.messages),
             Next::Changes(room) => self.read(session, id, room.messages),
+            Next::End => unreachable!("no session is exclusive"),
             Next::Wait => {}
         }
     }
