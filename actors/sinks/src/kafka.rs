@@ -43,8 +43,9 @@ pub(crate) const KIND: Kind = Kind {
     has_debezium_schema: true,
     options: config::OPTIONS,
     batching: Batching {
-        rows: 20_000,
-        bytes: 8 << 20,
+        // Nothing is sent for some 30 ms between two transactions, so a backlog needs large ones.
+        rows: 60_000,
+        bytes: 16 << 20,
         flush_interval: Duration::ZERO,
     },
     follows_schemas: false,

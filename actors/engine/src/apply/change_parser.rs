@@ -75,7 +75,11 @@ fn split_before(bytes: &[u8], numbers: [u64; 2]) -> Option<(&[u8], &[u8])> {
 }
 
 /// Reads the end of a column, which must have nothing but the value.
-#[inline]
+#[expect(
+    clippy::inline_always,
+    reason = "it runs for every value, and is otherwise not inlined"
+)]
+#[inline(always)]
 fn value(mut bytes: &[u8]) -> Option<Value<'_>> {
     if bytes.is_empty() {
         return Some(Value::Null);
@@ -85,6 +89,21 @@ fn value(mut bytes: &[u8]) -> Option<Value<'_>> {
         (TEXT, WireValue::Bytes(value)) if bytes.is_empty() => Some(Value::Text(value)),
         _ => None,
     }
+}
+
+/// Like `strip_prefix`. Most columns have a short name, for which two overlapping words are compared
+/// faster than `memcmp` is called.
+#[inline]
+fn after_prefix<'a>(bytes: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
+    let (start, rest) = bytes.split_at_checked(prefix.len())?;
+    let is_equal = match prefix.len() {
+        8..=16 => {
+            start.first_chunk::<8>()? == prefix.first_chunk()?
+                && start.last_chunk::<8>()? == prefix.last_chunk()?
+        }
+        _ => start == prefix,
+    };
+    is_equal.then_some(rest)
 }
 
 impl<'a> Shape<'a> {
@@ -113,7 +132,7 @@ impl<'a> Shape<'a> {
         for (field, (expected, prefix)) in fields.zip(&self.columns) {
             field.value = match next(&mut rest).ok()? {
                 (number, WireValue::Bytes(column)) if number == *expected => {
-                    value(column.strip_prefix(*prefix)?)?
+                    value(after_prefix(column, prefix)?)?
                 }
                 _ => return None,
             };
@@ -204,5 +223,21 @@ mod tests {
             .iter()
             .map(|it| parser.parse(it).unwrap().has_same_shape);
         assert_eq!(Vec::from_iter(repeats), [false, false, true, false]);
+    }
+
+    #[test]
+    fn every_byte_of_a_prefix_is_compared() {
+        let bytes = Vec::from_iter(1..=24);
+        for length in 0..=bytes.len() {
+            assert_eq!(
+                after_prefix(&bytes, &bytes[..length]),
+                Some(&bytes[length..])
+            );
+            for changed in 0..length {
+                let mut prefix = bytes[..length].to_vec();
+                prefix[changed] = 0;
+                assert_eq!(after_prefix(&bytes, &prefix), None);
+            }
+        }
     }
 }

@@ -128,6 +128,14 @@ struct OpenWork {
     last: Option<Arc<Mapping>>,
 }
 
+/// What consecutive messages of one delivery share.
+struct Scan<'a> {
+    frames: &'a [u8],
+    parser: ChangeParser<'a>,
+    /// The last row's mapping, until a schema arrives or a row has another shape.
+    mapping: Option<Arc<Mapping>>,
+}
+
 /// Returns how much must be unacknowledged to keep a sink busy: one batch being written, and one
 /// being filled. With less, a batch could not fill and would wait for the flush interval.
 #[must_use]
@@ -248,22 +256,21 @@ impl Collector {
     /// Adds the next messages of the session.
     pub fn push(&mut self, delivery: &Delivery, now: Duration) {
         self.dump = self.dump.max(delivery.dump);
-        let mut parser = ChangeParser::default();
+        let mut scan = Scan {
+            frames: &delivery.frames,
+            parser: ChangeParser::default(),
+            mapping: None,
+        };
         for message in &delivery.messages {
-            self.push_message(message, &mut parser, now);
+            self.push_message(message, &mut scan, now);
         }
     }
 
-    fn push_message<'a>(
-        &mut self,
-        message: &'a Message,
-        parser: &mut ChangeParser<'a>,
-        now: Duration,
-    ) {
+    fn push_message(&mut self, message: &Message, scan: &mut Scan<'_>, now: Duration) {
         if self.failure.is_some() {
             return;
         }
-        let is_barrier = match self.add(message, parser) {
+        let is_barrier = match self.add(message, scan) {
             Ok(is_barrier) => is_barrier,
             Err(failure) => {
                 self.seal();
@@ -304,35 +311,40 @@ impl Collector {
     }
 
     /// Adds a message's events to the open work. Returns whether the work must end after them.
-    fn add<'a>(
-        &mut self,
-        message: &'a Message,
-        parser: &mut ChangeParser<'a>,
-    ) -> Result<bool, SinkError> {
+    fn add(&mut self, message: &Message, scan: &mut Scan<'_>) -> Result<bool, SinkError> {
         if self.tables.is_full() {
             let message = "the session has seen too many tables, and restarts to forget them";
             return Err(SinkError::new(&sink::NO_STREAM, message));
         }
-        let change = message.change.as_deref().map(|it| parser.parse(it));
-        let change = change
-            .transpose()
-            .map_err(|_| malformed())?
-            .map(|parsed| parsed.change)
-            .filter(|it| !is_ddl_row(it));
+        let mut change = None;
+        if let Some(place) = message.change.clone() {
+            let encoded = scan.frames.get(place).ok_or_else(malformed)?;
+            let parsed = scan.parser.parse(encoded).map_err(|_| malformed())?;
+            if !parsed.has_same_shape {
+                scan.mapping = None;
+            }
+            change = Some(parsed.change).filter(|it| !is_ddl_row(it));
+        }
         let is_new = self.is_new(message);
         let mut is_barrier = false;
         if let Some(rest) = &message.rest {
+            if !rest.schemas.is_empty() {
+                scan.mapping = None;
+            }
             let operation = change.as_ref().map(|change| change.operation);
             is_barrier = self.add_schemas(message, operation, is_new)?;
             is_barrier |= self.add_other(message, rest, is_new)?;
         }
         if let Some(change) = change.filter(|_| is_new) {
             let is_delete = change.operation == relations::Operation::Delete;
-            let (mapping, is_new_mapping) =
-                self.mapping((change.schema, change.table), is_delete)?;
+            let (mapping, is_new_mapping) = match scan.mapping.take() {
+                Some(same) => (same, false),
+                None => self.mapping((change.schema, change.table), is_delete)?,
+            };
             let mapped = mapping.apply(change, message.dump_position.is_some(), self.growth_max());
             let (mapped, growth) = mapped.map_err(|_| malformed())?;
-            self.note_table(mapping, is_new_mapping);
+            self.note_table(&mapping, is_new_mapping);
+            scan.mapping = Some(mapping);
             self.open.bytes += growth;
             self.add_rows(message, mapped)?;
         }
@@ -369,12 +381,12 @@ impl Collector {
     }
 
     /// Ends the batch if it has rows of this table with another schema.
-    fn note_table(&mut self, mapping: Arc<Mapping>, is_new_mapping: bool) {
+    fn note_table(&mut self, mapping: &Arc<Mapping>, is_new_mapping: bool) {
         if self
             .open
             .last
             .as_ref()
-            .is_some_and(|last| Arc::ptr_eq(last, &mapping))
+            .is_some_and(|last| Arc::ptr_eq(last, mapping))
         {
             return;
         }
@@ -385,7 +397,7 @@ impl Collector {
         if !self.open.tables.contains(name) {
             self.open.tables.insert(name.clone());
         }
-        self.open.last = Some(mapping);
+        self.open.last = Some(Arc::clone(mapping));
     }
 
     fn event(&self, message: &Message, body: Body) -> Event {
@@ -426,21 +438,23 @@ impl Collector {
         let is_rejected = self.options.settings.rejects_unchanged
             && row.operation != Operation::Delete
             && row.new.has_absent();
-        let mut rows = [first, Some(row)];
-        if let Some(row) = rows
-            .last_mut()
-            .filter(|_| is_rejected)
-            .and_then(Option::take)
-        {
+        let mut row = Some(row);
+        if let Some(row) = row.take_if(|_| is_rejected) {
             let reason = "the row has an unchanged TOASTed value; set the table to REPLICA \
                           IDENTITY FULL";
             self.reject(message, row, reason)?;
         }
-        for row in rows.into_iter().flatten() {
+        self.add_row(message, first);
+        self.add_row(message, row);
+        Ok(())
+    }
+
+    #[inline]
+    fn add_row(&mut self, message: &Message, row: Option<Row>) {
+        if let Some(row) = row {
             let event = self.event(message, Body::Row(row));
             self.open.work.batch.events.push(event);
         }
-        Ok(())
     }
 
     /// Returns the reason for rejecting a row whose text would not fit in memory.

@@ -1,5 +1,7 @@
 //! Parses the gRPC frames of a sink's session. Rows stay in the frames' buffer.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use pgcapture_proto::pgcapture::{CaptureMessage, DumpMark, TableSchema};
 use prost::Message as _;
@@ -12,9 +14,12 @@ use crate::{
         ledger::{ALL_ROWS, Ack, AckKind},
     },
     dump::DumpId,
-    log::batch::MalformedBatch,
+    log::batch::{BATCH_ENTRIES_MAX, MalformedBatch},
     lsn::{Lsn, PgTime},
 };
+
+/// Used to estimate the number of messages in some frames.
+const SMALL_MESSAGE_BYTES: usize = 64;
 
 /// One `CaptureMessage` that has a checkpoint.
 #[derive(Clone, Debug)]
@@ -24,8 +29,8 @@ pub(super) struct Message {
     pub(super) commit_time: Option<PgTime>,
     /// Set on a dump row.
     pub(super) dump_position: Option<Lsn>,
-    /// The encoded `Change`.
-    pub(super) change: Option<Bytes>,
+    /// The place of the encoded `Change` in [`Delivery::frames`].
+    pub(super) change: Option<Range<usize>>,
     /// The decoded message, if it has any other field.
     pub(super) rest: Option<Box<CaptureMessage>>,
     pub(super) size: usize,
@@ -40,6 +45,7 @@ impl Message {
 /// The contents of some frames.
 #[derive(Debug, Default)]
 pub struct Delivery {
+    pub(super) frames: Bytes,
     pub(super) messages: Vec<Message>,
     /// The newest dump that a mark names.
     pub(super) dump: DumpId,
@@ -52,6 +58,7 @@ impl Delivery {
         let is_later = |it: &Message| it.dump_position.unwrap_or(it.ack.checkpoint.lsn) >= limit;
         let first = self.messages.iter().position(is_later)?;
         Some(Self {
+            frames: self.frames.clone(),
             messages: self.messages.split_off(first),
             dump: self.dump,
         })
@@ -64,7 +71,14 @@ impl Delivery {
 ///
 /// Returns [`MalformedBatch`] if a frame is incomplete or invalid.
 pub fn parse(frames: &Bytes) -> Result<Delivery, MalformedBatch> {
-    let (mut delivery, mut rest) = (Delivery::default(), frames.as_ref());
+    let mut delivery = Delivery {
+        frames: frames.clone(),
+        messages: Vec::with_capacity(
+            (frames.len() / SMALL_MESSAGE_BYTES).min(BATCH_ENTRIES_MAX as usize),
+        ),
+        dump: DumpId::default(),
+    };
+    let mut rest = frames.as_ref();
     while let Some(([_, length @ ..], after)) = rest.split_first_chunk::<FRAME_HEADER_BYTES>() {
         let length = u32::from_be_bytes(*length) as usize;
         let (frame, after) = after.split_at_checked(length).ok_or(MalformedBatch)?;
@@ -80,7 +94,10 @@ fn push(frames: &Bytes, encoded: &[u8], out: &mut Delivery) -> Result<(), Malfor
     while !rest.is_empty() {
         match next(&mut rest)? {
             (1, WireValue::Bytes(checkpoint)) => ack = Some(cumulative_ack(checkpoint)?),
-            (2, WireValue::Bytes(bytes)) => change = Some(frames.slice_ref(bytes)),
+            (2, WireValue::Bytes(bytes)) => {
+                let start = bytes.as_ptr().addr() - frames.as_ptr().addr();
+                change = Some(start..start + bytes.len());
+            }
             (8, WireValue::Bytes(mut batch)) => {
                 while !batch.is_empty() {
                     if let (1, WireValue::Bytes(message)) = next(&mut batch)? {
@@ -102,19 +119,27 @@ fn push(frames: &Bytes, encoded: &[u8], out: &mut Delivery) -> Result<(), Malfor
     let Some(ack) = ack else {
         return Ok(());
     };
-    let decoded = has_other_fields.then(|| CaptureMessage::decode(frames.slice_ref(encoded)));
+    let rest = match has_other_fields {
+        true => Some(decode(frames.slice_ref(encoded))?),
+        false => None,
+    };
     out.messages.push(Message {
         ack,
         commit_time,
         dump_position,
         change,
-        rest: decoded
-            .transpose()
-            .map_err(|_| MalformedBatch)?
-            .map(Box::new),
+        rest,
         size: encoded.len(),
     });
     Ok(())
+}
+
+/// Not inlined, so that plain rows do not pay for moving the large struct.
+#[inline(never)]
+fn decode(encoded: Bytes) -> Result<Box<CaptureMessage>, MalformedBatch> {
+    CaptureMessage::decode(encoded)
+        .map(Box::new)
+        .map_err(|_| MalformedBatch)
 }
 
 fn cumulative_ack(mut encoded: &[u8]) -> Result<Ack, MalformedBatch> {

@@ -237,14 +237,19 @@ impl Session {
 
     /// Sends the events before the first rejected one, and only checks the others.
     fn send_events(&mut self, events: &[Event]) -> Result<Rejections, Failure> {
-        let (now, mut rejected) = (clock::now(), Vec::new());
+        let (now, mut rejected, mut previous) = (clock::now(), Vec::new(), None);
         for (index, event) in events.iter().enumerate() {
             if matches!(event.body, Body::Schema(_)) {
                 continue;
             }
-            let topic = self.routes.get(route(event)).ok_or_else(|| {
-                SinkError::new(&sink::UNAVAILABLE, "a topic was deleted during a write")
-            })?;
+            let route = route(event);
+            let topic = match previous {
+                Some((same, topic)) if same == route => topic,
+                _ => self.routes.get(route).ok_or_else(|| {
+                    SinkError::new(&sink::UNAVAILABLE, "a topic was deleted during a write")
+                })?,
+            };
+            previous = Some((route, topic));
             let encoded = self.records.encode(event, now, topic.is_compacted);
             let record = encoded.map_err(|Unencodable(reason)| reason);
             match record.and_then(|record| check_size(record, topic, &self.config)) {
