@@ -148,14 +148,19 @@ impl Deployment {
     /// Sends a message to both databases, and checks that it has the same outcome.
     pub(super) async fn send(&self, message: &Message) -> Result<Outcome> {
         let expected = self.control.send(message, Duration::ZERO).await?;
-        let actual = match expected {
+        let undone = Message::new(message.session, format!("{}; SELECT 1 / 0", message.sql));
+        let actual = match &expected {
             // Not blocking is acceptable, but the message must then be rolled back, as it is in the
             // control database.
-            Outcome::Blocked => {
-                let undone =
-                    Message::new(message.session, format!("{}; SELECT 1 / 0", message.sql));
-                match self.captured.send(&undone, Duration::ZERO).await? {
-                    Outcome::Failed { .. } => Outcome::Blocked,
+            Outcome::Blocked => match self.captured.send(&undone, Duration::ZERO).await? {
+                Outcome::Failed { .. } => Outcome::Blocked,
+                other @ (Outcome::Succeeded(_) | Outcome::Blocked | Outcome::Hung) => other,
+            },
+            // An open transaction can still have a replaced role in its catalog cache. The event triggers
+            // refresh that cache, so the message may succeed. It must be rolled back as well.
+            Outcome::Failed { .. } if expected.to_string().contains("was concurrently dropped") => {
+                match self.captured.send(&undone, LOCK_GRACE).await? {
+                    Outcome::Failed { .. } => return Ok(expected),
                     other @ (Outcome::Succeeded(_) | Outcome::Blocked | Outcome::Hung) => other,
                 }
             }
