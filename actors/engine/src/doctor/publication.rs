@@ -243,11 +243,14 @@ pub(super) fn age(spec: &SourceSpec, facts: &SourceFacts) -> Fact<Vec<Finding>> 
 pub(super) fn uncaptured(_: &SourceSpec, facts: &SourceFacts) -> Fact<Vec<Finding>> {
     let (catalog, found) = (facts.catalog.as_ref()?, facts.uncaptured.as_ref()?);
     let tables = missing(catalog, |it| {
-        matches!(it, MissingReason::Unlogged | MissingReason::Foreign)
+        matches!(
+            it,
+            MissingReason::Unlogged | MissingReason::UnloggedPartition | MissingReason::Foreign
+        )
     });
     let tables = tables
         .iter()
-        .map(|it| match it.reason == MissingReason::Unlogged {
+        .map(|it| match it.reason != MissingReason::Foreign {
             true => format!("unlogged table {}", sql_name(&it.table)),
             false => format!("foreign table {}", sql_name(&it.table)),
         });

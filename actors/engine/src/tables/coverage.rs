@@ -212,6 +212,9 @@ pub enum MissingReason {
     /// The table is not WAL-logged.
     #[error("it is unlogged")]
     Unlogged,
+    /// Its partitioned table is captured, so the stream has only a part of that table's changes.
+    #[error("it is an unlogged partition")]
+    UnloggedPartition,
     #[error("it is a foreign table, whose changes occur on the remote server")]
     Foreign,
     /// The table would be captured partition by partition, but has no partitions.

@@ -134,6 +134,8 @@ impl<'a> Evaluator<'a> {
                 *selection == Selection::Yes || takes_all && *selection == Selection::No;
             if !is_selected && !is_own(heap) {
                 self.coverage.unrequested.push(heap.name.clone());
+            } else {
+                self.check_partition(heap);
             }
         }
         if selection == Selection::Yes || takes_all {
@@ -164,6 +166,17 @@ impl<'a> Evaluator<'a> {
         }
     }
 
+    /// Records a partition whose changes PostgreSQL does not send, although its root is published.
+    fn check_partition(&mut self, partition: &Table) {
+        match partition.kind {
+            TableKind::Foreign => self.record_missing(partition, MissingReason::Foreign),
+            TableKind::Ordinary if !partition.is_logged => {
+                self.record_missing(partition, MissingReason::UnloggedPartition);
+            }
+            TableKind::Ordinary | TableKind::Partitioned => {}
+        }
+    }
+
     fn write_blocked(&self, heap: &Table) -> Option<(TableName, Option<String>)> {
         let is_harmed = !self.allows_writes(heap);
         let fix_sql = || heap.identity.fix_sql(&heap.name, self.publication);
@@ -189,6 +202,9 @@ impl<'a> Evaluator<'a> {
         if selection == Selection::Yes {
             match self.split_reason(table) {
                 None => {
+                    let mut below = Vec::new();
+                    self.collect_below(table, &mut below);
+                    below.into_iter().for_each(|it| self.check_partition(it));
                     let reason = self.owner(table).unwrap_or(MissingReason::NotPublished);
                     return self.record_missing(table, reason);
                 }
@@ -287,7 +303,9 @@ impl<'a> Evaluator<'a> {
             MissingReason::NoIdentity | MissingReason::HidesGenerated => {
                 table.identity.fix_sql(&table.name, self.publication)
             }
-            MissingReason::Unlogged => Some(format!("ALTER TABLE {name} SET LOGGED;")),
+            MissingReason::Unlogged | MissingReason::UnloggedPartition => {
+                Some(format!("ALTER TABLE {name} SET LOGGED;"))
+            }
             MissingReason::Foreign | MissingReason::NoPartition => None,
         };
         self.coverage.missing.push(Missing {

@@ -90,17 +90,26 @@ impl SourcePlan {
 
     fn report_missing(&mut self, missing: &[Missing], role: &str) {
         let (mut silent, mut owned, mut left_out) = (Vec::new(), Vec::new(), Vec::new());
+        let mut partitions = Vec::new();
         for each in missing {
             match &each.reason {
                 MissingReason::NotPublished => {}
                 MissingReason::Unlogged | MissingReason::Foreign => {
                     silent.push(sql_name(&each.table));
                 }
+                MissingReason::UnloggedPartition => partitions.push(sql_name(&each.table)),
                 MissingReason::OtherOwner(owner) => owned.push((each, owner)),
                 MissingReason::NoIdentity
                 | MissingReason::HidesGenerated
                 | MissingReason::NoPartition => left_out.push(each),
             }
+        }
+        if !partitions.is_empty() {
+            let text = format!(
+                "the changes of unlogged partitions are not captured: {}",
+                name_list(&partitions)
+            );
+            self.warn(&source::TABLES_MISSING, text);
         }
         if !silent.is_empty() {
             // Not a warning, because users rarely expect changes from these tables.
