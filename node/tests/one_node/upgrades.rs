@@ -7,7 +7,10 @@ mod same_effect;
 use pgcapture_harness::{Harness, Load, Node, Outcome, PgBouncer, Result, Server, Session, Writer};
 use rustix::process::Signal;
 
-use crate::{PROGRAM, T, support::setups::without_source};
+use crate::{
+    PROGRAM, T,
+    support::setups::{captured_with, without_source},
+};
 
 const SCHEMA: &str = "CREATE TYPE mood AS ENUM ('good', 'bad'); \
      CREATE TABLE tickets (id serial PRIMARY KEY, mood mood DEFAULT 'good') PARTITION BY RANGE (id); \
@@ -226,4 +229,16 @@ async fn the_plan_lists_unmigrated_objects_and_passwords_move_with_their_databas
     }
     assert!(!harness.node.log().contains("secret-"));
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_plan_names_generated_values_that_can_change_on_each_major() -> Result<()> {
+    let tables = "CREATE FUNCTION tax(int) RETURNS int IMMUTABLE RETURN $1 * 2; \
+         CREATE TABLE t (id int PRIMARY KEY, plain int GENERATED ALWAYS AS (abs(id)) STORED, \
+         taxed int GENERATED ALWAYS AS (tax(id)) STORED)";
+    let (mut harness, new) =
+        tokio::try_join!(captured_with(tables, ""), Server::setup().newer().start())?;
+    harness.node.set("NEW", &new.url("postgres"));
+    let plan = "upgrade plan shop --to $NEW # current version of their functions: public.t.taxed";
+    harness.node.run(plan).await.map(drop)
 }

@@ -23,6 +23,8 @@ pub enum Topic {
     Unlogged,
     /// Columns that store OIDs, such as `regclass`.
     OidColumns,
+    /// Stored generated columns that call a function which is not built in, and so may have changed.
+    Recomputed,
     /// Logical slots other than the source's.
     OtherSlots,
     /// Privileges that the role lacks for fencing writes, and writers that would bypass the fence.
@@ -160,6 +162,7 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         (differs, "the stream will include stored generated columns, because PostgreSQL 18 requires them for \
                    updates", generated),
         (differs, "columns that store OIDs, which differ in the other database", source.names(Topic::OidColumns)),
+        (differs, "generated columns that are computed again, with the current version of their functions", source.names(Topic::Recomputed)),
         (stays, "unlogged tables, whose rows are not copied", source.names(Topic::Unlogged)),
         (stays, "other logical slots, which are not copied", source.names(Topic::OtherSlots)),
         (stays, "other publications and subscriptions, which are not copied", lacking(Topic::OtherReplication, Topic::OtherReplication)),

@@ -116,6 +116,14 @@ fn inventory_queries() -> Vec<(Topic, String)> {
     let numbers = oid_columns_sql(&format!(
         "SELECT c.oid FROM {RELATIONS} WHERE relkind = 'r'"
     ));
+    // PostgreSQL 14 records the dependencies for the column, and later versions for its default.
+    let recomputed = format!(
+        "SELECT {NAME} || '.' || quote_ident(attname) AS name FROM {columns} \
+         JOIN pg_attrdef f ON (adrelid, adnum) = (attrelid, attnum) \
+         WHERE attgenerated = 's' AND NOT relispartition AND EXISTS (SELECT FROM pg_depend \
+         WHERE (classid, objid, objsubid) IN ((f.tableoid, f.oid, 0), (c.tableoid, c.oid, attnum)) \
+         AND refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass))"
+    );
     let extensions = "SELECT extname AS name, extversion AS value FROM pg_extension";
     let ours = with_spares(PUBLICATION);
     let replication = format!(
@@ -135,6 +143,7 @@ fn inventory_queries() -> Vec<(Topic, String)> {
         (Topic::OtherSlots, slots),
         (Topic::Unfenceable, UNFENCEABLE.to_owned()),
         (Topic::OidColumns, numbers),
+        (Topic::Recomputed, recomputed),
         (Topic::Used, used),
         (Topic::Offered, OFFERED.to_owned()),
         (Topic::Extensions, extensions.to_owned()),
