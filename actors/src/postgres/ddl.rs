@@ -58,7 +58,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
 
 /// The script that removes DDL capture, in one transaction.
 pub const REMOVE: &str = include_str!("ddl/remove.sql");
@@ -266,6 +266,13 @@ pub async fn exposed_publication(
          AND NOT temporary AND slot_name NOT IN ($2::name, $3::name))";
     connection
         .query_value(sql, &[&publication, &slot, &stand_in_name(slot)])
+        .await
+}
+
+/// Returns the login roles whose `pg_dump` would fail once DDL capture is installed.
+pub async fn roles_losing_backups(connection: &mut Connection) -> Result<Vec<String>, PgError> {
+    connection
+        .query_column(include_str!("ddl/backup_roles.sql"), &[])
         .await
 }
 

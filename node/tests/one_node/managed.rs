@@ -263,11 +263,9 @@ async fn event_triggers_of_an_ordinary_role_capture_ddl() -> Result<()> {
     assert_eq!(rejection.as_deref(), Some("Fails with `PGC-S84`"));
     old.sql("ALTER ROLE admin SUPERUSER").await?;
     node.run(&required).await?;
-    // An ordinary role would have skipped this setting.
-    let demote = "ALTER FUNCTION pgcapture.before_ddl() RESET lc_messages; \
-         ALTER FUNCTION pgcapture.record_ddl() RESET lc_messages; \
-         ALTER FUNCTION pgcapture.watch_tables() RESET lc_messages; ALTER ROLE admin NOSUPERUSER";
-    old.session("shop").await?.sql(demote).await?;
+    // With any other locale than C, the triggers try to change a setting that needs a superuser.
+    old.sql("ALTER ROLE admin NOSUPERUSER; ALTER DATABASE shop SET lc_messages = 'POSIX'")
+        .await?;
 
     node.run(ADD_REPLICA).await?;
     let migration = "ALTER TABLE t ADD n int DEFAULT 7; \

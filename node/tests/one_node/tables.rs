@@ -3,7 +3,7 @@
 
 use pgcapture_harness::{Consumer, Harness, Result};
 
-use crate::support::setups::with_tables;
+use crate::support::setups::{captured_with, with_tables};
 
 /// Changes and dumped rows of a partitioned table use the parent's name and columns, whichever
 /// partition holds them and whenever it was created.
@@ -132,5 +132,41 @@ async fn names_with_dots_are_found() -> Result<()> {
     let rejected =
         "source add other --url $URL --tables '\"my.app.orders' # 3: is not a table pattern";
     node.run(rejected).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unlogged_partition_of_a_captured_table_is_reported() -> Result<()> {
+    let tables = "CREATE TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id); \
+         CREATE UNLOGGED TABLE early PARTITION OF p FOR VALUES IN (1); CREATE TABLE late PARTITION OF p DEFAULT";
+    let harness = with_tables(tables).await?;
+    let (server, node) = (&harness.server, &harness.node);
+    node.run("source add shop --url $URL # unlogged partitions are not captured … early")
+        .await?;
+    for partition in ["early", "late"] {
+        let text = format!("not captured: public.{partition} (it is an unlogged partition)");
+        let status = node.until_source("shop", &text, |status| {
+            status.warnings.iter().any(|it| it.text.ends_with(&text))
+        });
+        server.sql(&status.await?.warnings[0].next).await?;
+        server.sql("ALTER TABLE late SET UNLOGGED").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cast_that_can_change_values_is_reported_on_each_major() -> Result<()> {
+    let names = ["rounded", "whole", "copied", "widened"];
+    let tables = names.map(|name| {
+        format!("CREATE TABLE {name} (id int PRIMARY KEY, n int, v numeric); INSERT INTO {name} VALUES (1, 2, 1.55)")
+    });
+    let harness = captured_with(&tables.join(";"), "").await?;
+    let casts = "ALTER TABLE rounded ALTER v TYPE numeric(5, 1); ALTER TABLE whole ALTER v TYPE int; \
+         ALTER TABLE copied ALTER n TYPE bigint USING id; ALTER TABLE widened ALTER id TYPE bigint; \
+         INSERT INTO widened VALUES (2)";
+    harness.server.sql(casts).await?;
+    let tail = harness.node.run("tail shop --from earliest -n 1").await?;
+    let are_reported = names.map(|name| tail.stderr.contains(&format!("public.{name}")));
+    assert_eq!(are_reported, [true, true, true, false], "{}", tail.stderr);
     Ok(())
 }

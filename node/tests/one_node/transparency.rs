@@ -86,6 +86,8 @@ async fn a_table_stays_writable_without_its_key_on_each_major() -> Result<()> {
     for statements in [
         "ALTER TABLE t DROP CONSTRAINT t_pkey; UPDATE t SET v = 1",
         "ALTER TABLE t ADD PRIMARY KEY (id); ALTER TABLE t SET UNLOGGED; ALTER TABLE t SET LOGGED",
+        "CREATE PROCEDURE quick() LANGUAGE sql AS 'ALTER TABLE t SET UNLOGGED'",
+        "CALL quick(); ALTER TABLE t SET LOGGED",
         "DROP TYPE kind CASCADE; DELETE FROM typed",
         "DROP INDEX chosen_id; DELETE FROM chosen",
         "ALTER TABLE computed DROP id; UPDATE computed SET v = 1; ALTER TABLE computed ADD PRIMARY KEY (v)",
@@ -373,5 +375,31 @@ async fn rarer_statements_work_on_each_major() -> Result<()> {
         assert_eq!(server.value(published).await?, "1");
     }
     assert!(!server.log().contains("WARNING:"), "{}", server.log());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn roles_that_lose_their_backup_are_named_with_advice_that_works() -> Result<()> {
+    let tables = "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (id int PRIMARY KEY); \
+         CREATE ROLE of_a; CREATE ROLE of_b; CREATE ROLE of_both; GRANT SELECT ON a TO of_a, of_both; \
+         GRANT SELECT ON b TO of_b, of_both; CREATE ROLE nightly LOGIN IN ROLE of_a, of_b; \
+         CREATE ROLE hourly LOGIN IN ROLE of_both; CREATE ROLE analyst LOGIN IN ROLE of_a";
+    let Harness { server, node, .. } = &with_tables(tables).await?;
+    node.run("source add shop --url $URL # pg_dump fails for these roles: nightly")
+        .await?;
+    assert!(dump_as(server, "hourly").await?.is_success());
+    assert!(!dump_as(server, "nightly").await?.is_success());
+    let url = server.url("postgres");
+    let without_ours = [
+        "--role",
+        "nightly",
+        "--exclude-schema",
+        "pgcapture",
+        "-d",
+        &url,
+    ];
+    assert!(run(server, "pg_dump", &without_ours).await?.is_success());
+    server.sql("GRANT pg_read_all_data TO nightly").await?;
+    assert!(dump_as(server, "nightly").await?.is_success());
     Ok(())
 }

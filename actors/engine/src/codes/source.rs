@@ -67,6 +67,7 @@ pub const ALL: &[&ErrorCode] = &[
     &PARTITIONS_RENAMED,
     &DETACH_UNFINISHED,
     &DDL_MISSING,
+    &BACKUP_DENIED,
     &DDL_OUTDATED,
     &OPTION_UNSUPPORTED,
     &TABLES_DROPPED,
@@ -635,7 +636,8 @@ pub const TABLES_MISSING: ErrorCode = ErrorCode {
     title: "tables that match --tables are not captured",
     text: "The tables are not in the publication. They were removed from it, they were created by a role \
            that pgcapture cannot act as, or publishing them would make the application's UPDATE and DELETE \
-           statements fail. Their changes are missing from the stream until they are added.",
+           statements fail. Their changes are missing from the stream until they are added. The same holds for \
+           an unlogged partition of a captured table, until it is logged.",
     next: "`pgcapture source show NAME -o json` lists the tables, with the reason and the statement that \
            fixes it. To deliver rows that were written before a table was added, run: pgcapture dump start \
            NAME --table SCHEMA.TABLE. Add tables that should not be captured to --exclude.",
@@ -699,6 +701,15 @@ pub const DDL_MISSING: ErrorCode = ErrorCode {
            had when it was written.",
     next: "Ask a database administrator to run the SQL printed by: pgcapture source ddl install NAME \
            --print. If you do not need DDL capture, use --ddl off.",
+};
+
+pub const BACKUP_DENIED: ErrorCode = ErrorCode {
+    code: "PGC-S86",
+    title: "some roles cannot back up pgcapture's tables",
+    text: "pg_dump fails unless its role may read the tables of DDL capture. pgcapture does not grant that to a \
+           role that reads the other tables only through PUBLIC or through several groups.",
+    next: "if such a role runs backups, pass --exclude-schema pgcapture to pg_dump, or make the role a member of \
+           pg_read_all_data",
 };
 
 pub const OPTION_UNSUPPORTED: ErrorCode = ErrorCode {

@@ -44,9 +44,9 @@ pub const LEFT_BEHIND: ErrorCode = ErrorCode {
            tables outside the publication, rows and columns that the publication filters out, or large \
            objects. Security labels require their provider on the other server. The options of user \
            mappings require a role with the privileges to read them.",
-    next: "capture the tables (pgcapture source set SOURCE --tables '*.*'; add --replica-identity-full for \
-           tables without a key). Otherwise, and for large objects, copy the data yourself and run \
-           `upgrade start` with --partial",
+    next: "capture the tables (pgcapture source set SOURCE --tables '*.*'). For tables without a key, run \
+           `upgrade start` with --replica-identity-full. Otherwise, and for large objects, copy the data \
+           yourself and run `upgrade start` with --partial",
 };
 
 pub const MISSING: ErrorCode = ErrorCode {

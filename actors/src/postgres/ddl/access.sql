@@ -191,15 +191,6 @@ BEGIN
     LOOP
         EXECUTE format('ALTER FUNCTION %s SET search_path = pg_catalog, pg_temp', object);
     END LOOP;
-    -- The context of a nested statement is translated. Only superusers may choose the language; on services where
-    -- other roles make event triggers, messages are in English.
-    BEGIN
-        ALTER FUNCTION pgcapture.before_ddl() SET lc_messages = 'C';
-        ALTER FUNCTION pgcapture.record_ddl() SET lc_messages = 'C';
-        ALTER FUNCTION pgcapture.watch_tables() SET lc_messages = 'C';
-    EXCEPTION WHEN insufficient_privilege THEN
-        NULL;
-    END;
     -- Default privileges may have given other roles the right to put triggers on our tables.
     FOR object, grantee_name IN SELECT DISTINCT
             CASE relkind WHEN 'S' THEN 'USAGE, UPDATE ON SEQUENCE '

@@ -29,6 +29,31 @@ BEGIN
 END
 $function$;
 
+-- Returns the caller's PG_CONTEXT, in English if our role may choose the language. A SET clause on the caller would make
+-- every DDL statement fail once the role has lost that privilege.
+CREATE OR REPLACE FUNCTION pgcapture.call_stack()
+RETURNS text LANGUAGE plpgsql AS $function$
+DECLARE
+    locale constant text := current_setting('lc_messages');
+    stack text;
+BEGIN
+    IF locale <> 'C' THEN
+        BEGIN
+            PERFORM set_config('lc_messages', 'C', true);
+            GET DIAGNOSTICS stack = PG_CONTEXT;
+            PERFORM set_config('lc_messages', locale, true);
+        EXCEPTION WHEN insufficient_privilege THEN
+            NULL;
+        END;
+    END IF;
+    IF stack IS NULL THEN
+        GET DIAGNOSTICS stack = PG_CONTEXT;
+    END IF;
+    -- The first line is this function. A line for the caller's assignment follows if it has run as a query.
+    RETURN regexp_replace(stack, E'^[^\n]*\n([^\n]*pgcapture[.]call_stack[^\n]*\n)?', '');
+END
+$function$;
+
 -- Tells whether run_own() has sent the running statement. `stack` is the PG_CONTEXT of an event trigger.
 CREATE OR REPLACE FUNCTION pgcapture.is_own_statement(stack text)
 RETURNS boolean LANGUAGE plpgsql AS $function$
@@ -247,9 +272,9 @@ BEGIN
             SELECT n, jsonb_agg(jsonb_build_object('class', class, 'text', fact)) AS facts FROM (
 /* facts.sql */
             ) found JOIN subject USING (n)
-            -- An index and its constraint can be renamed without the table's lock, unless this transaction wrote them.
-            WHERE CASE WHEN NOT pgcapture.is_recent(written) THEN may_drop_not_null AND fact ~ '^column .* not null'
-                WHEN fact ~ '^(constraint|index|unique index) ' THEN pgcapture.is_own_write(written) ELSE true END
+            -- A row that another transaction wrote may be unlocked, and so change again before this one commits.
+            WHERE (pgcapture.is_recent(written) AND pgcapture.is_own_write(written)
+                OR may_drop_not_null AND fact ~ '^column .* not null')
             AND CASE WHEN class <> 'value' THEN true WHEN may_add_column AND is_heap THEN pg_relation_size(id) > 0 END
             GROUP BY n
         )
@@ -399,7 +424,7 @@ $function$;
 -- extensions, and objects of this server: publications, subscriptions, user mappings and our own schema.
 CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
--- pgcapture DDL capture, version 4
+-- pgcapture DDL capture, version 5
 DECLARE
     is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
     author text := current_setting('pgcapture.caller_role', true);
@@ -420,7 +445,7 @@ BEGIN
     THEN
         RETURN;
     END IF;
-    GET DIAGNOSTICS stack = PG_CONTEXT;
+    stack := pgcapture.call_stack();
     IF pgcapture.is_own_statement(stack) THEN
         author := NULL;
         IF current_setting('pgcapture.own_statement') <> 'recorded' THEN

@@ -406,6 +406,31 @@ RETURNS boolean LANGUAGE sql STABLE AS $function$
         WHERE provolatile <> 'i' AND typtype <> 'e')
 $function$;
 
+-- Maps the names of a table's columns to their types. All integer types count as one, because a cast between them
+-- changes no value.
+CREATE OR REPLACE FUNCTION pgcapture.column_types(id oid)
+RETURNS jsonb LANGUAGE sql STABLE AS $function$
+    SELECT jsonb_object_agg(attname, CASE WHEN atttypid = ANY ('{int2, int4, int8}'::regtype[]) THEN 'integer'
+        ELSE atttypid || ' ' || atttypmod END)
+    FROM pg_attribute WHERE attrelid = id AND attnum > 0 AND NOT attisdropped
+$function$;
+
+-- Reports a rewrite that converts columns. Replicas repeat a plain cast, but it can round or cut the values that
+-- consumers have received. before_ddl() has noted the former types.
+CREATE OR REPLACE FUNCTION pgcapture.report_conversion(id oid, tag text, words text)
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    IF NOT pgcapture.only_casts(words) THEN
+        PERFORM pgcapture.report_stale(id, ''::text);
+    ELSIF tag <> 'ALTER TABLE' OR words ~* '[[:<:]]using[[:>:]]' OR (
+        pgcapture.column_types(id) @> nullif(current_setting('pgcapture.column_types', true), '')::jsonb) IS NOT TRUE
+    THEN
+        PERFORM pgcapture.tell_of_table('table_stale', id, ''::text)
+        WHERE NOT EXISTS (SELECT FROM pg_class WHERE oid = id AND relpersistence <> 'p');
+    END IF;
+END
+$function$;
+
 -- Reports all tables of a publication once it sends every kind of change again. State of kind `partial` lists the
 -- publications that do not.
 CREATE OR REPLACE FUNCTION pgcapture.check_operations(publication oid)
@@ -433,20 +458,22 @@ DECLARE
     id oid;
     is_waiting boolean := false;
 BEGIN
-    GET DIAGNOSTICS stack = PG_CONTEXT;
+    stack := pgcapture.call_stack();
     -- DROP INDEX CONCURRENTLY must be the first to write in its transaction.
     IF pgcapture.is_own_statement(stack) OR TG_TAG = 'DROP INDEX' AND current_query() ~* 'concurrently' THEN
         RETURN;
     ELSIF NOT pgcapture.is_replaying() THEN
         PERFORM pgcapture.check_owners();
     END IF;
-    -- On a published table PostgreSQL refuses SET UNLOGGED, and SET EXPRESSION for a virtual column.
-    IF TG_TAG = 'ALTER TABLE' AND concat(stack, current_query()) ~* 'unlogged|expression' THEN
+    -- The stack lacks the text of a statement in a SQL function.
+    IF TG_TAG = 'ALTER TABLE' AND concat(stack, current_query()) ~* 'unlogged|expression|type|SQL function "' THEN
         words := (pgcapture.running_statement(stack, TG_TAG, false)).words;
         id := pgcapture.find_relation(substring(words
             FROM '(?i)^[[:space:]]*alter[[:space:]]+table[[:space:]]*(?:if[[:space:]]+exists[[:space:]]+)?'
                 || '(?:only[[:space:]]+)?((?:"[^"]*"|[^[:space:]"*])+)'),
             current_setting('pgcapture.caller_schemas')::text[]);
+        PERFORM set_config('pgcapture.column_types', pgcapture.column_types(id)::text, true);
+        -- On a published table PostgreSQL refuses SET UNLOGGED, and SET EXPRESSION for a virtual column.
         IF EXISTS (SELECT FROM pg_class
             WHERE oid = id AND pg_has_role(current_setting('pgcapture.caller_role')::name, relowner, 'USAGE'))
             AND (words ~* '[[:<:]]set[[:space:]]+unlogged[[:>:]]' OR words ~* '[[:<:]]set[[:space:]]+expression[[:>:]]'
@@ -463,7 +490,7 @@ BEGIN
         PERFORM pgcapture.await_granted_tables(words);
     ELSIF TG_TAG = 'DROP OWNED' THEN
         -- A role that is no superuser cannot revoke our grants with this statement.
-        words := lower(concat(stack, current_query()));
+        words := lower(concat(stack, current_query(), (pgcapture.running_statement(stack, TG_TAG, false)).words));
         PERFORM pgcapture.forget_readers(ARRAY(SELECT reader FROM pgcapture.readers()
             WHERE pg_has_role(current_setting('pgcapture.caller_role')::name, reader, 'USAGE')
             AND (position(lower(reader) IN words) > 0 OR words ~ '(current|session)_(user|role)')));
@@ -560,17 +587,16 @@ DECLARE
     stack text;
     id oid;
 BEGIN
-    GET DIAGNOSTICS stack = PG_CONTEXT;
+    stack := pgcapture.call_stack();
     IF pgcapture.is_replaying() THEN
         RETURN;
     ELSIF TG_EVENT = 'table_rewrite' THEN
         id := pg_event_trigger_table_rewrite_oid();
         -- 1: it becomes logged or unlogged; 2: a default is computed for every row; 4: a column gets another type.
-        IF pg_relation_size(id) > 0 AND (pg_event_trigger_table_rewrite_reason() & 3 <> 0
-            OR pg_event_trigger_table_rewrite_reason() & 4 <> 0
-            AND NOT pgcapture.only_casts((pgcapture.running_statement(stack, TG_TAG, false)).words))
-        THEN
+        IF pg_relation_size(id) > 0 AND pg_event_trigger_table_rewrite_reason() & 3 <> 0 THEN
             PERFORM pgcapture.report_stale(id, ''::text);
+        ELSIF pg_relation_size(id) > 0 AND pg_event_trigger_table_rewrite_reason() & 4 <> 0 THEN
+            PERFORM pgcapture.report_conversion(id, TG_TAG, (pgcapture.running_statement(stack, TG_TAG, false)).words);
         END IF;
         -- The file that a partition gets now is no sign of TRUNCATE. after_table() notes it.
         IF EXISTS (SELECT FROM pg_class WHERE oid = id AND relispartition) THEN

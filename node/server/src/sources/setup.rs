@@ -18,12 +18,14 @@ use pgcapture_actors::{
         },
         ddl::{
             DdlCapture, DdlRecorder, REMOVE, change_ddl_capture, ddl_capture, dry_run_ddl_capture,
-            exposed_publication, install_with_source, publish_ddl, set_patterns_sql,
+            exposed_publication, install_with_source, publish_ddl, roles_losing_backups,
+            set_patterns_sql,
         },
     },
 };
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
+    apply::upgrade::listed,
     codes::{self, ErrorCode, gateway, source},
     decode::plugin::Plugin,
     log::{backend::PulsarTopic, topic_policy::TopicRisk},
@@ -168,6 +170,14 @@ impl SourcePlan {
                 if definition.ddl == DdlMode::Auto {
                     return Ok(());
                 }
+            }
+            let roles = roles_losing_backups(connection).await?;
+            if !roles.is_empty() {
+                let text = format!(
+                    "with DDL capture, pg_dump fails for these roles: {}",
+                    listed(&roles)
+                );
+                self.warn(&source::BACKUP_DENIED, text);
             }
             let at = self.sql.len() - usize::from(self.creates_slot);
             let publish = (!is_published).then(|| publish_ddl(name));

@@ -305,3 +305,24 @@ async fn an_index_that_is_renamed_beside_an_open_migration_halts_no_replica() ->
     open.sql("COMMIT").await?;
     pair.until_applied().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_is_not_checked_against_a_partition_that_others_change() -> Result<()> {
+    let schema =
+        "CREATE TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id); CREATE TABLE joined (LIKE p)";
+    let pair = Pair::of(schema, "").await?;
+    pair.follow("--whole-schema").await?;
+    let source = &pair.harness.server;
+    let slow = source.session("postgres").await?;
+    slow.sql("BEGIN; SELECT pg_current_xact_id()").await?;
+    source
+        .sql("CREATE TABLE sibling PARTITION OF p FOR VALUES IN (1)")
+        .await?;
+    slow.sql("ALTER TABLE p ATTACH PARTITION joined FOR VALUES IN (2)")
+        .await?;
+    source
+        .sql("ALTER TABLE sibling ENABLE ROW LEVEL SECURITY")
+        .await?;
+    slow.sql("INSERT INTO p VALUES (1), (2); COMMIT").await?;
+    pair.until_equal().await
+}
