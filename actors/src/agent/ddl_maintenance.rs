@@ -1,6 +1,6 @@
 //! Keeps a source's event triggers up to date and configures which new tables they publish.
 
-use pgcapture_engine::codes::source::{DDL_OUTDATED, NAME};
+use pgcapture_engine::codes::source::{DDL_MISSING, DDL_OUTDATED, NAME};
 use tracing::{debug, info};
 
 use super::{host::CaptureSpec, parts::PipelineParts, status::Diagnostic, warnings};
@@ -9,7 +9,7 @@ use crate::postgres::{
     catalog::pglogical::selection_of_slot,
     ddl::{
         DdlCapture, ddl_capture, empty_spares, maintain_ddl_capture, set_patterns_sql,
-        update_ddl_capture,
+        trigger_setting_resets, update_ddl_capture,
     },
 };
 
@@ -24,6 +24,7 @@ pub(super) async fn run(
     wanted: &CaptureSpec,
     ddl: &mut DdlCapture,
 ) -> Result<bool, PgError> {
+    warn_if_switched_off(parts, connection, *ddl).await?;
     let done = match update(parts, connection, ddl).await {
         Ok(()) if ddl.is_current() => configure_triggers(parts, connection, wanted).await,
         Ok(()) => Ok(true),
@@ -38,6 +39,27 @@ pub(super) async fn run(
         }
         Err(error) => Err(error),
     }
+}
+
+/// Warns while the setting `event_triggers` keeps installed triggers from firing.
+async fn warn_if_switched_off(
+    parts: &PipelineParts,
+    connection: &mut Connection,
+    ddl: DdlCapture,
+) -> Result<(), PgError> {
+    let resets = match ddl.is_published {
+        true => trigger_setting_resets(connection).await?,
+        false => Vec::new(),
+    };
+    let warning = (!resets.is_empty()).then(|| Diagnostic {
+        code: DDL_MISSING.code,
+        text:
+            "the DDL of sessions with event_triggers = off is not captured, so replicas can differ"
+                .to_owned(),
+        next: resets.join(" "),
+    });
+    warnings::update(parts, &[DDL_MISSING.code], Vec::from_iter(warning));
+    Ok(())
 }
 
 /// Updates outdated event triggers.

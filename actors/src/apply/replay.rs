@@ -481,8 +481,8 @@ fn first_attempt(statement: &Statement<'_>, circumstances: &FallbackContext<'_>)
     let (mut sql, mut context) = (statement.sql.to_owned(), statement.context.clone());
     let exact = statement.effects.and_then(|it| it.exact.as_ref());
     // An exact grant names objects that only a replica with the whole schema has.
-    let has_objects =
-        statement.tag == "ALTER TABLE" || circumstances.has_owners && circumstances.can_copy;
+    let has_objects = matches!(statement.tag, "ALTER TABLE" | "CREATE INDEX")
+        || circumstances.has_owners && circumstances.can_copy;
     if let Some(exact) = exact.filter(|_| has_objects) {
         sql.clone_from(exact);
     }

@@ -181,7 +181,7 @@ impl SlotReader {
         };
         let keeper = Some(spawn(TaskKind::StatusUpdates, &spec.source, keeper.run()));
         self.decoder.deliver(NewStream);
-        info!(source = spec.source, %start, "switching to the WAL reader");
+        info!(source = spec.source, %start, "switching to the WAL reader; the node is now reading the write-ahead log itself");
         self.set_reader_status(true, self.wal_reason());
         Ok(WalSession {
             stream,

@@ -269,6 +269,21 @@ pub async fn exposed_publication(
         .await
 }
 
+/// Returns the statements that undo `event_triggers = off`, where it applies to sessions of this
+/// database. PostgreSQL 17 introduced the setting.
+pub async fn trigger_setting_resets(connection: &mut Connection) -> Result<Vec<String>, PgError> {
+    let sql = "SELECT concat('ALTER ROLE ', coalesce(nullif(setrole, 0)::regrole::text, 'ALL'), \
+         ' IN DATABASE ' || quote_ident(datname), ' RESET event_triggers;') \
+         FROM pg_db_role_setting LEFT JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting \
+         WHERE setting ~* '^event_triggers=(of|f|n|0)' AND (setdatabase = 0 OR datname = current_database()) \
+         UNION SELECT 'ALTER SYSTEM SET event_triggers = on; SELECT pg_reload_conf();' FROM pg_settings \
+         WHERE name = 'event_triggers' AND reset_val = 'off' AND source = 'configuration file' ORDER BY 1";
+    match connection.server_version() {
+        ..170_000 => Ok(Vec::new()),
+        _ => connection.query_column(sql, &[]).await,
+    }
+}
+
 /// Returns the login roles whose `pg_dump` would fail once DDL capture is installed.
 pub async fn roles_losing_backups(connection: &mut Connection) -> Result<Vec<String>, PgError> {
     connection

@@ -1,9 +1,12 @@
 //! Which tables are captured and under which names. The application keeps working whatever the
 //! capture plan is.
 
-use pgcapture_harness::{Consumer, Harness, Result};
+use pgcapture_harness::{Consumer, Harness, Node, Result, Server};
 
-use crate::support::setups::{captured_with, with_tables};
+use crate::{
+    PROGRAM, T,
+    support::setups::{captured_with, with_tables},
+};
 
 /// Changes and dumped rows of a partitioned table use the parent's name and columns, whichever
 /// partition holds them and whenever it was created.
@@ -169,4 +172,31 @@ async fn a_cast_that_can_change_values_is_reported_on_each_major() -> Result<()>
     let are_reported = names.map(|name| tail.stderr.contains(&format!("public.{name}")));
     assert_eq!(are_reported, [true, true, true, false], "{}", tail.stderr);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn event_triggers_that_a_setting_disables_are_reported() -> Result<()> {
+    let Some(setup) = Server::setup().with_major(17..)? else {
+        return Ok(());
+    };
+    let harness = Harness::bare(setup, Node::setup(PROGRAM)).await?;
+    harness.captures(T, "").await?;
+    let (server, node) = (&harness.server, &harness.node);
+    let disable = "CREATE ROLE app; ALTER ROLE app SET event_triggers = false; \
+                   ALTER DATABASE postgres SET event_triggers = off";
+    server.sql(disable).await?;
+    let warned = node
+        .until_source("shop", "a warning", |status| !status.warnings.is_empty())
+        .await?;
+    assert_eq!(warned.warnings[0].code, "PGC-S84");
+    server.sql(&warned.warnings[0].next).await?;
+    assert_eq!(
+        server
+            .value("SELECT count(*) FROM pg_db_role_setting")
+            .await?,
+        "0"
+    );
+    node.until_source("shop", "no warning", |status| status.warnings.is_empty())
+        .await
+        .map(drop)
 }

@@ -61,6 +61,7 @@ async fn triggers_of_a_release_are_updated_and_backups_work_on_each_major() -> R
     let session = server.session("restored").await?;
     session.sql("ALTER TABLE t ADD restored int").await?;
     assert!(session.value(recorded).await?.ends_with("restored int"));
+    session.sql("BEGIN; ALTER TABLE t DROP CONSTRAINT t_pkey; DELETE FROM t; ALTER TABLE t SET UNLOGGED; ROLLBACK").await?;
 
     let moved = format!("source rm shop --yes\nsource add shop --url {url} --tables 'public.*'");
     node.run(&moved).await?;
@@ -401,5 +402,45 @@ async fn roles_that_lose_their_backup_are_named_with_advice_that_works() -> Resu
     assert!(run(server, "pg_dump", &without_ours).await?.is_success());
     server.sql("GRANT pg_read_all_data TO nightly").await?;
     assert!(dump_as(server, "nightly").await?.is_success());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_identity_of_a_partitioned_table_locks_no_partition() -> Result<()> {
+    let tables = "CREATE TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id)";
+    let Harness { server, node, .. } = &captured_with(tables, "").await?;
+    let open = server.session("postgres").await?;
+    open.sql("BEGIN; SELECT pg_current_xact_id()").await?;
+    // The triggers inspect a partition that is newer than the transaction.
+    server
+        .sql("CREATE TABLE part PARTITION OF p DEFAULT")
+        .await?;
+    open.sql("ALTER TABLE p REPLICA IDENTITY NOTHING").await?;
+    server
+        .sql("BEGIN; LOCK part IN ACCESS SHARE MODE NOWAIT; COMMIT")
+        .await?;
+    open.sql("DELETE FROM p; COMMIT").await?;
+    node.run("source rm shop --yes").await?;
+    let identity = "SELECT relreplident FROM pg_class WHERE relname = 'p'";
+    assert_eq!(server.value(identity).await?, "n");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sessions_settings_do_not_disturb_the_triggers() -> Result<()> {
+    let harness = captured_with("CREATE TABLE t (id int CONSTRAINT k PRIMARY KEY)", "").await?;
+    let session = harness.server.session("postgres").await?;
+    session.sql("SET quote_all_identifiers = on").await?;
+    if harness.server.major() < 19 {
+        session.sql("SET standard_conforming_strings = off").await?;
+    }
+    session.sql("ALTER TABLE t DROP CONSTRAINT k").await?;
+    let own = "SELECT query FROM pgcapture.ddl_logs WHERE role IS NULL AND tags <> '{NOTICE}'";
+    assert_eq!(
+        session.value(own).await?,
+        "ALTER TABLE ONLY public.t REPLICA IDENTITY FULL"
+    );
+    let log = harness.server.log();
+    assert!(!log.contains("WARNING:"), "{log}");
     Ok(())
 }

@@ -232,7 +232,7 @@ async fn the_plan_lists_unmigrated_objects_and_passwords_move_with_their_databas
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_plan_names_generated_values_that_can_change_on_each_major() -> Result<()> {
+async fn the_plan_names_values_that_would_differ_on_each_major() -> Result<()> {
     let tables = "CREATE FUNCTION tax(int) RETURNS int IMMUTABLE RETURN $1 * 2; \
          CREATE TABLE t (id int PRIMARY KEY, plain int GENERATED ALWAYS AS (abs(id)) STORED, \
          taxed int GENERATED ALWAYS AS (tax(id)) STORED)";
@@ -240,5 +240,10 @@ async fn the_plan_names_generated_values_that_can_change_on_each_major() -> Resu
         tokio::try_join!(captured_with(tables, ""), Server::setup().newer().start())?;
     harness.node.set("NEW", &new.url("postgres"));
     let plan = "upgrade plan shop --to $NEW # current version of their functions: public.t.taxed";
-    harness.node.run(plan).await.map(drop)
+    harness.node.run(plan).await?;
+    let unlogged = "CREATE TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id); \
+                    CREATE UNLOGGED TABLE quick PARTITION OF p DEFAULT";
+    harness.server.sql(unlogged).await?;
+    let refused = "upgrade start shop --to $NEW --partial # 3: make them logged or exclude them: public.quick";
+    harness.node.run(refused).await.map(drop)
 }

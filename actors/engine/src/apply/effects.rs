@@ -37,7 +37,8 @@ pub struct Effects {
     /// the source.
     pub corrections: Option<String>,
     /// For a `GRANT` or `REVOKE` on all objects in a schema: an equivalent statement that names
-    /// each object. For a concurrent detach: a statement that accepts a detached partition.
+    /// each object. For a concurrent detach: a statement that accepts a detached partition. For
+    /// `CREATE INDEX`: the statement with the name that the source has generated.
     pub exact: Option<String>,
     /// The default privileges of the role that ran the statement.
     pub defaults: Option<Defaults>,

@@ -21,6 +21,8 @@ pub enum Topic {
     /// Owners of large objects.
     LargeObjects,
     Unlogged,
+    /// Unlogged partitions of captured tables, which would differ at the cutover.
+    UnloggedPartitions,
     /// Columns that store OIDs, such as `regclass`.
     OidColumns,
     /// Stored generated columns that call a function which is not built in, and so may have changed.
@@ -163,6 +165,8 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
                    updates", generated),
         (differs, "columns that store OIDs, which differ in the other database", source.names(Topic::OidColumns)),
         (differs, "generated columns that are computed again, with the current version of their functions", source.names(Topic::Recomputed)),
+        ((&crate::codes::source::TABLES_MISSING, true), "unlogged partitions of captured tables; make them logged or exclude them",
+            source.names(Topic::UnloggedPartitions)),
         (stays, "unlogged tables, whose rows are not copied", source.names(Topic::Unlogged)),
         (stays, "other logical slots, which are not copied", source.names(Topic::OtherSlots)),
         (stays, "other publications and subscriptions, which are not copied", lacking(Topic::OtherReplication, Topic::OtherReplication)),

@@ -61,7 +61,7 @@ const TABLES: &str = "\
 
 /// The catalogs that determine which tables are captured. Temporary tables are excluded because
 /// they change constantly and are never captured.
-const CATALOGS: [&str; 8] = [
+const CATALOGS: [&str; 9] = [
     "pg_class WHERE relkind IN ('r', 'p', 'f') AND relpersistence <> 't'",
     "pg_constraint WHERE contype = 'p' AND connamespace NOT IN \
      (SELECT oid FROM pg_namespace WHERE nspname LIKE 'pg\\_temp\\_%')",
@@ -71,6 +71,7 @@ const CATALOGS: [&str; 8] = [
     "pg_publication_rel",
     "pg_publication_namespace",
     "pg_event_trigger",
+    "pg_db_role_setting WHERE setconfig::text LIKE '%event_triggers=%'",
 ];
 
 /// Returns a publication, or `None` if it does not exist. Poll this while a slot is being read: a

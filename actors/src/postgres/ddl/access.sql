@@ -191,6 +191,12 @@ BEGIN
     LOOP
         EXECUTE format('ALTER FUNCTION %s SET search_path = pg_catalog, pg_temp', object);
     END LOOP;
+    -- The session's settings must not change the names that we compare.
+    FOR object IN SELECT oid::regprocedure FROM pg_proc WHERE pronamespace = 'pgcapture'::regnamespace
+        AND prosecdef AND pg_has_role(proowner, 'USAGE')
+    LOOP
+        EXECUTE format('ALTER FUNCTION %s SET quote_all_identifiers = off', object);
+    END LOOP;
     -- Default privileges may have given other roles the right to put triggers on our tables.
     FOR object, grantee_name IN SELECT DISTINCT
             CASE relkind WHEN 'S' THEN 'USAGE, UPDATE ON SEQUENCE '

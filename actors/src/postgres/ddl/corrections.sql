@@ -123,6 +123,19 @@ BEGIN
 END
 $function$;
 
+-- Returns a CREATE INDEX with the numbered name that PostgreSQL has generated, or NULL for any other. The number depends
+-- on the indexes of open transactions, which can commit later or never.
+CREATE OR REPLACE FUNCTION pgcapture.exact_index(statement text)
+RETURNS text LANGUAGE plpgsql AS $function$
+DECLARE
+    head constant text := substring(statement FROM '(?i)^(create[[:space:]]+(?:unique[[:space:]]+)?index)[[:space:]]+on[[:space:]"]');
+BEGIN
+    RETURN (SELECT head || ' ' || quote_ident(relname) || substr(statement, length(head) + 1)
+        FROM pg_event_trigger_ddl_commands() JOIN pg_class c ON c.oid = objid
+        WHERE object_type = 'index' AND relname ~ '_idx[0-9]+$' LIMIT 1);
+END
+$function$;
+
 -- A foreign key to a partitioned table has a hidden constraint for each partition. Before 18 their names are numbered like
 -- generated ones (t_a_fkey1), so versions choose different names for the next key. Returns the statement that gives the
 -- statement's new keys the source's names.

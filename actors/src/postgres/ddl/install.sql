@@ -329,8 +329,8 @@ BEGIN
     END IF;
     IF caller LIKE 'SQL statement "%' THEN
         -- It may hold anything; what follows it is the frame of whoever has run it.
-        message := substring(caller FROM '^SQL statement "(.*?)"(?:$|\n(?:extension script '
-            || '|SQL (?:function|statement|expression) "|PL/pgSQL function [^\n]* (?:line|during) '
+        message := substring(caller FROM E'^SQL statement "(.*?)"(?:$|\n(?:extension script '
+            || E'|SQL (?:function|statement|expression) "|PL/pgSQL function [^\n]* (?:line|during) '
             || '|PL/[A-Za-z0-9]+ (?:function "|anonymous)))');
     ELSIF caller IS NULL THEN
         message := current_query();
@@ -384,7 +384,7 @@ CREATE OR REPLACE FUNCTION pgcapture.statement_of_function(
     caller text, tag text, has_escapes boolean, OUT statement text, OUT words text
 ) LANGUAGE plpgsql STABLE AS $function$
 DECLARE
-    called constant text[] := regexp_match(caller, '^SQL function "(.*?)" statement ([0-9]+)(?:\n|$)');
+    called constant text[] := regexp_match(caller, E'^SQL function "(.*?)" statement ([0-9]+)(?:\n|$)');
     body text;
     found record;
     number int;

@@ -514,6 +514,9 @@ BEGIN
         IF TG_TAG IN ('CREATE TABLE', 'ALTER TABLE', 'CREATE INDEX') THEN
             effects := effects || pgcapture.replay_adjustments(TG_TAG, found.words, effects ->> 'corrections');
         END IF;
+        IF TG_TAG = 'CREATE INDEX' THEN
+            effects := effects || jsonb_build_object('exact', pgcapture.exact_index(found.statement));
+        END IF;
         PERFORM pgcapture.remember_owners(false);
     ELSIF TG_TAG IN ('GRANT', 'REVOKE') THEN
         effects := jsonb_build_object('exact', pgcapture.exact_grant(found.statement));

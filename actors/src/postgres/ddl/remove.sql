@@ -17,20 +17,20 @@ BEGIN
             'awaits_ancestor', 'before_ddl', 'call_stack', 'callers_publication', 'check_files', 'check_operations',
             'check_owners', 'column_types', 'default_privileges', 'delete_membership', 'detach_correction',
             'detach_once', 'detach_preparation', 'detached_partition', 'dropped_objects', 'empty_spares', 'exact_grant',
-            'find_relation', 'first_statement', 'forget_readers', 'forget_rows', 'forget_table', 'granted_tables',
-            'guard_rows', 'has_tag', 'index_names_correction', 'is_new_table', 'is_our_publication', 'is_own_statement',
-            'is_own_write', 'is_recent', 'is_replaying', 'is_selected', 'is_temporary', 'keep_unseen_writable',
-            'keep_writable', 'key_names_correction', 'leaves', 'like_correction', 'lock_for_removal',
-            'locked_publications', 'lost_keys_correction', 'main_publication', 'maintain', 'make_acceptable',
-            'makes_nothing', 'makes_temporary', 'may_delete_membership', 'may_have_truncated', 'move_table',
-            'move_tables', 'next_statement', 'not_null_correction', 'not_null_preparation', 'note_caller', 'note_files',
-            'only_casts', 'owns_object', 'plain_parts', 'publish_later', 'publish_new_table', 'publish_table',
-            'readers', 'record_ddl', 'recorded_count', 'remember_owners', 'replay_adjustments', 'replica_block',
-            'report_conversion', 'report_failure', 'report_made', 'report_stale', 'republish_table', 'resume_table',
-            'run_own', 'running_statement', 'runs_script', 'set_patterns', 'spares', 'statement_of_function',
-            'suspend_table', 'table_schemas', 'take_over', 'tell_of_altered_table', 'tell_of_table', 'touched_objects',
-            'unpublish_tables', 'update_readers', 'usable_spares', 'waiting_tables', 'watch_tables', 'with_ancestors',
-            'without_temporary', 'without_temporary_like', 'write_notice', 'write_row'));
+            'exact_index', 'find_relation', 'first_statement', 'forget_readers', 'forget_rows', 'forget_table',
+            'granted_tables', 'guard_rows', 'has_tag', 'index_names_correction', 'is_new_table', 'is_our_publication',
+            'is_own_statement', 'is_own_write', 'is_recent', 'is_replaying', 'is_selected', 'is_temporary',
+            'keep_unseen_writable', 'keep_writable', 'key_names_correction', 'leaves', 'like_correction',
+            'lock_for_removal', 'locked_publications', 'lost_keys_correction', 'main_publication', 'maintain',
+            'make_acceptable', 'makes_nothing', 'makes_temporary', 'may_delete_membership', 'may_have_truncated',
+            'move_table', 'move_tables', 'next_statement', 'not_null_correction', 'not_null_preparation', 'note_caller',
+            'note_files', 'only_casts', 'owns_object', 'plain_parts', 'publish_later', 'publish_new_table',
+            'publish_table', 'readers', 'record_ddl', 'recorded_count', 'remember_owners', 'replay_adjustments',
+            'replica_block', 'report_conversion', 'report_failure', 'report_made', 'report_stale', 'republish_table',
+            'resume_table', 'run_own', 'running_statement', 'runs_script', 'set_patterns', 'spares',
+            'statement_of_function', 'suspend_table', 'table_schemas', 'take_over', 'tell_of_altered_table',
+            'tell_of_table', 'touched_objects', 'unpublish_tables', 'update_readers', 'usable_spares', 'waiting_tables',
+            'watch_tables', 'with_ancestors', 'without_temporary', 'without_temporary_like', 'write_notice', 'write_row'));
     FOR made IN SELECT evtname FROM pg_event_trigger WHERE evtfoid = ANY (ours) LOOP
         EXECUTE format('DROP EVENT TRIGGER %I', made);
     END LOOP;
@@ -39,7 +39,7 @@ BEGIN
         FOR made IN SELECT format('ALTER TABLE ONLY %s REPLICA IDENTITY %s', relation,
                 CASE value WHEN 'd' THEN 'DEFAULT' ELSE 'NOTHING' END)
             FROM pgcapture.ddl_state JOIN pg_class c ON c.oid = relation
-            WHERE kind = 'identity' AND relreplident = 'f' AND NOT EXISTS (
+            WHERE kind = 'identity' AND (relreplident = 'f' OR relkind = 'p' AND value = 'n') AND NOT EXISTS (
                 SELECT FROM pg_publication_rel
                 WHERE prrelid = relation OR prrelid IN (SELECT relid FROM pg_partition_ancestors(relation)))
         LOOP

@@ -22,11 +22,19 @@ BEGIN
 END
 $function$;
 
--- Tells whether a publication is ours, or a spare of ours.
+-- Tells whether a publication is ours, or a spare of ours. In a restored database it has another OID than its patterns.
+-- It is then recognized by its name, as long as no slot can be reading it.
 CREATE OR REPLACE FUNCTION pgcapture.is_our_publication(id oid)
 RETURNS boolean LANGUAGE plpgsql STABLE AS $function$
+DECLARE
+    main constant oid := pgcapture.main_publication(id);
 BEGIN
-    RETURN EXISTS (SELECT FROM pgcapture.ddl_patterns WHERE publication = (SELECT pgcapture.main_publication(id)));
+    IF EXISTS (SELECT FROM pgcapture.ddl_patterns WHERE publication = main) THEN
+        RETURN true;
+    END IF;
+    RETURN EXISTS (SELECT FROM pg_publication p JOIN pg_publication_rel ON prpubid = p.oid
+            WHERE p.oid = main AND pubname ~ '^pgcapture_' AND prrelid = 'pgcapture.ddl_logs'::regclass)
+        AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE database = current_database());
 END
 $function$;
 

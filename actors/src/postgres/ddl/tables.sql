@@ -285,7 +285,7 @@ BEGIN
     -- The old rows of a partition are sent as if it had the identity of its root.
     follows_parent := found_table.relispartition AND EXISTS (
         SELECT FROM pg_partition_ancestors(id) JOIN pgcapture.ddl_state ON kind = 'identity' AND relation = relid
-        WHERE relid <> id);
+        JOIN pg_class c ON c.oid = relid WHERE relid <> id AND relreplident = 'f');
     IF found_table.setting = 'f' THEN
         SELECT value INTO former FROM pgcapture.ddl_state WHERE kind = 'identity' AND relation = id;
     END IF;
@@ -304,6 +304,16 @@ BEGIN
         AND true = ALL (SELECT pgcapture.accepts_updates(id, found_table.setting, p) FROM unnest(holding) p)
     THEN
         RETURN;
+    ELSIF found_table.relkind = 'p' AND found_table.setting = 'n' AND NOT follows_parent
+        AND true = ALL (SELECT pgcapture.accepts_updates(id, 'd'::text, p) FROM unnest(holding) p)
+    THEN
+        -- FULL would have to be set on the partitions too, which the statement has not locked.
+        IF pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY DEFAULT', id::regclass), true) THEN
+            INSERT INTO pgcapture.ddl_state (kind, relation, value) VALUES ('identity', id, 'n');
+            RAISE NOTICE 'pgcapture keeps REPLICA IDENTITY DEFAULT on %, because it is captured', id::regclass;
+        ELSE
+            PERFORM pgcapture.suspend_table(id);
+        END IF;
     ELSIF false = ANY (SELECT pgcapture.make_acceptable(id, 'f'::text, p) FROM unnest(holding) p) THEN
         -- The node publishes the other partitions one by one.
         PERFORM pgcapture.suspend_table(id);
@@ -531,7 +541,9 @@ BEGIN
         WHERE leaf.isleaf AND (pg_relation_size(leaf.relid) > 0 OR NOT pgcapture.is_new_table(leaf.relid::oid))
         AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = inhrelid AND pgcapture.main_publication(prpubid) = p.oid);
     END IF;
-    IF NOT EXISTS (SELECT FROM pgcapture.ddl_patterns) THEN
+    IF NOT EXISTS (SELECT FROM pgcapture.ddl_patterns)
+        AND NOT EXISTS (SELECT FROM pg_publication WHERE pgcapture.is_our_publication(oid))
+    THEN
         RETURN;
     ELSIF sets_identity THEN
         PERFORM pgcapture.forget_table('identity', id);

@@ -124,6 +124,10 @@ fn inventory_queries() -> Vec<(Topic, String)> {
          WHERE (classid, objid, objsubid) IN ((f.tableoid, f.oid, 0), (c.tableoid, c.oid, attnum)) \
          AND refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass))"
     );
+    let unlogged_partitions = format!(
+        "SELECT {NAME} AS name FROM {RELATIONS} WHERE relkind = 'r' AND relpersistence = 'u' AND c.oid IN ({})",
+        published(PUBLICATION)
+    );
     let extensions = "SELECT extname AS name, extversion AS value FROM pg_extension";
     let ours = with_spares(PUBLICATION);
     let replication = format!(
@@ -139,6 +143,7 @@ fn inventory_queries() -> Vec<(Topic, String)> {
             Topic::Unlogged,
             relations("relkind = 'r' AND relpersistence = 'u'"),
         ),
+        (Topic::UnloggedPartitions, unlogged_partitions),
         (Topic::Sequences, relations("relkind = 'S'")),
         (Topic::OtherSlots, slots),
         (Topic::Unfenceable, UNFENCEABLE.to_owned()),

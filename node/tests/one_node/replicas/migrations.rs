@@ -326,3 +326,18 @@ async fn a_statement_is_not_checked_against_a_partition_that_others_change() -> 
     slow.sql("INSERT INTO p VALUES (1), (2); COMMIT").await?;
     pair.until_equal().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn indexes_that_are_built_at_once_keep_their_generated_names_on_each_major() -> Result<()> {
+    let pair = Pair::of("CREATE TABLE t (id int PRIMARY KEY)", "").await?;
+    pair.follow("--whole-schema").await?;
+    let source = &pair.harness.server;
+    let slow = source.session("postgres").await?;
+    slow.sql("BEGIN; CREATE INDEX ON t ((id + 1))").await?;
+    source.sql("CREATE INDEX ON t ((id + 2))").await?;
+    slow.sql("INSERT INTO t VALUES (1); COMMIT").await?;
+    pair.until_equal().await?;
+    let indexes = "SELECT indexdef FROM pg_indexes WHERE tablename = 't' ORDER BY 1";
+    assert_eq!(pair.replica.sql(indexes).await?, source.sql(indexes).await?);
+    Ok(())
+}
