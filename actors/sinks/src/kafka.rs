@@ -43,9 +43,9 @@ pub(crate) const KIND: Kind = Kind {
     has_debezium_schema: true,
     options: config::OPTIONS,
     batching: Batching {
-        // Nothing is sent for some 30 ms between two transactions, so a backlog needs large ones.
-        rows: 60_000,
-        bytes: 16 << 20,
+        // Nothing is sent while a transaction commits, so a backlog needs large ones.
+        rows: 40_000,
+        bytes: 8 << 20,
         flush_interval: Duration::ZERO,
     },
     follows_schemas: false,
