@@ -24,13 +24,12 @@ pub(super) async fn run(
     wanted: &CaptureSpec,
     ddl: &mut DdlCapture,
 ) -> Result<bool, PgError> {
-    warn_if_switched_off(parts, connection, *ddl).await?;
-    let done = match update(parts, connection, ddl).await {
-        Ok(()) if ddl.is_current() => configure_triggers(parts, connection, wanted).await,
-        Ok(()) => Ok(true),
-        Err(error) => Err(error),
+    let steps = async {
+        warn_if_switched_off(parts, connection, *ddl).await?;
+        update(parts, connection, ddl).await?;
+        Ok(!ddl.is_current() || configure_triggers(parts, connection, wanted).await?)
     };
-    match done {
+    match steps.await {
         Ok(is_done) => Ok(is_done),
         // A failure here must not stop the table comparison.
         Err(PgError::Server(error)) => {
@@ -90,7 +89,7 @@ async fn update(
     Ok(())
 }
 
-/// Returns `false` if a spare publication still has tables.
+/// Returns `false` if a spare publication still has tables, or a lock has postponed other work.
 async fn configure_triggers(
     parts: &PipelineParts,
     connection: &mut Connection,
@@ -106,6 +105,6 @@ async fn configure_triggers(
     let sql = format!("{patterns} WHERE NOT pg_is_in_recovery()");
     connection.batch_execute(&sql).await?;
     let are_empty = empty_spares(connection, publication).await?;
-    maintain_ddl_capture(connection, publication, wanted.has_replicas).await?;
-    Ok(are_empty)
+    let is_done = maintain_ddl_capture(connection, publication, wanted.has_replicas).await?;
+    Ok(are_empty && is_done)
 }

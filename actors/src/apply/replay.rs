@@ -9,7 +9,7 @@ use pgcapture_engine::{
     apply::{
         conflict::ConflictKind,
         ddl::{Context, with_login, without_data, without_owners},
-        effects::{Effects, Object},
+        effects::{DroppedObject, Effects, Object},
         fallback::{Fallback, FallbackContext, is_transient, is_undefined},
         renames::Rename,
         role_clause::only_sets_role,
@@ -186,6 +186,17 @@ impl Writer<'_> {
         let mut tried = Vec::new();
         let replayed = loop {
             let error = match self.try_ddl(&attempt).await? {
+                // The role that is retired on the source is the one that runs this applier.
+                Ok(replayed)
+                    if tag == "DROP OWNED"
+                        && !tried.contains(&Fallback::DropByName)
+                        && replayed.dropped.iter().any(DroppedObject::is_ours) =>
+                {
+                    self.undo().await?;
+                    tried.push(Fallback::DropByName);
+                    attempt = drop_by_name(statement);
+                    continue;
+                }
                 Ok(replayed) => break replayed,
                 Err(error) => error,
             };

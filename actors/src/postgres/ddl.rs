@@ -58,7 +58,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 5;
+const VERSION: u32 = 6;
 
 /// The script that removes DDL capture, in one transaction.
 pub const REMOVE: &str = include_str!("ddl/remove.sql");
@@ -376,7 +376,7 @@ pub async fn may_have_truncated(
 
 /// Makes DDL capture catch up on events that fire no event trigger: `REASSIGN OWNED`, new readers
 /// of the database and, if there are replicas, the `TRUNCATE` of a partition. Does nothing without
-/// current triggers, or on a standby.
+/// current triggers, or on a standby. Returns `false` if work remains because of a lock.
 ///
 /// # Errors
 ///
@@ -385,14 +385,16 @@ pub async fn maintain_ddl_capture(
     connection: &mut Connection,
     publication: &str,
     has_replicas: bool,
-) -> Result<(), PgError> {
-    if ddl_capture(connection, publication).await?.is_current() {
-        let sql = "SELECT pgcapture.maintain($1, $2) WHERE NOT pg_is_in_recovery()";
-        connection
-            .execute(sql, &[&publication, &has_replicas])
-            .await?;
+) -> Result<bool, PgError> {
+    if !ddl_capture(connection, publication).await?.is_current() {
+        return Ok(true);
     }
-    Ok(())
+    let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN true ELSE (\
+               SELECT current_setting('pgcapture.postponed', true) IS DISTINCT FROM 'on' \
+               FROM pgcapture.maintain($1, $2)) END";
+    connection
+        .query_value(sql, &[&publication, &has_replicas])
+        .await
 }
 
 /// Prepares the event triggers of the database that takes over in a switchover, so that they

@@ -191,6 +191,7 @@ async fn a_grant_succeeds_beside_a_transaction_that_drops_the_key_on_each_major(
     let open = server.session("postgres").await?;
     for grant in [
         "GRANT SELECT, UPDATE (id) ON TABLE \"a, b\" TO app",
+        "DROP OWNED BY \"app\" CASCADE",
         "REVOKE ALL ON ALL TABLES IN SCHEMA public FROM app",
     ] {
         open.sql("BEGIN; ALTER TABLE \"a, b\" DROP CONSTRAINT k")
@@ -201,6 +202,43 @@ async fn a_grant_succeeds_beside_a_transaction_that_drops_the_key_on_each_major(
             .await?;
     }
     assert!(!server.log().contains("WARNING:"), "{}", server.log());
+    Ok(())
+}
+
+/// The rollback changes no catalog, so only the node's own retry can publish the table.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_is_published_again_after_the_grant_in_its_way_rolls_back() -> Result<()> {
+    let Harness { server, node, .. } =
+        &captured_with("CREATE TABLE t (id int PRIMARY KEY)", "").await?;
+    let open = server.session("postgres").await?;
+    open.sql("BEGIN; GRANT SELECT ON ALL TABLES IN SCHEMA public TO public")
+        .await?;
+    server.sql("ALTER TABLE t DROP CONSTRAINT t_pkey").await?;
+    node.until_source("shop", "a warning", |status| !status.warnings.is_empty())
+        .await?;
+    open.sql("ROLLBACK").await?;
+    let published = "SELECT count(*) FROM pg_publication_tables WHERE tablename = 't'";
+    server.until(published, "1").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drop_owned_succeeds_while_the_node_changes_the_grants_of_the_role() -> Result<()> {
+    let tables = "CREATE ROLE app; CREATE TABLE t (id int PRIMARY KEY); GRANT SELECT ON t TO app; CREATE ROLE backup";
+    let Harness { server, node, .. } = &captured_with(tables, "").await?;
+    node.run("source pause shop").await?;
+    let sessions = "SELECT count(*) FROM pg_replication_slots WHERE active";
+    server.until(sessions, "0").await?;
+    server.sql("GRANT SELECT ON t TO backup").await?;
+    let maintenance = server.session("postgres").await?;
+    maintenance
+        .sql("BEGIN; SELECT pgcapture.maintain('pgcapture_shop', false)")
+        .await?;
+    tokio::try_join!(
+        server.sql("DROP OWNED BY app; DROP ROLE app"),
+        commit_once_awaited(server, &maintenance)
+    )?;
+    let backup = dump_as(server, "backup").await?;
+    assert!(backup.is_success(), "{}", backup.stderr);
     Ok(())
 }
 

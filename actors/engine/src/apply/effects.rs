@@ -9,7 +9,7 @@ use std::fmt;
 use serde::Deserialize;
 
 use super::change::Change;
-use crate::dump::TableName;
+use crate::{dump::TableName, tables::coverage::OWN_SCHEMA};
 
 /// The command tag of a row that holds a notice instead of a statement.
 pub const NOTICE_TAG: &str = "NOTICE";
@@ -143,6 +143,14 @@ pub struct DroppedObject {
     /// Whether the object belonged to an extension.
     #[serde(default)]
     pub is_member: bool,
+}
+
+impl DroppedObject {
+    /// Returns whether the object is in pgcapture's schema.
+    #[must_use]
+    pub fn is_ours(&self) -> bool {
+        self.names.first().is_some_and(|it| it == OWN_SCHEMA)
+    }
 }
 
 impl fmt::Display for DroppedObject {

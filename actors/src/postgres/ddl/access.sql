@@ -32,6 +32,7 @@ BEGIN
         WHERE relnamespace = 'pgcapture'::regnamespace AND relkind IN ('r', 'S') AND pg_has_role(relowner, 'USAGE')
         AND NOT has_table_privilege(wanted, oid, 'SELECT')
     LOOP
+        EXIT WHEN NOT pgcapture.block_grants();
         IF pgcapture.run_own(format('GRANT SELECT ON %s TO %I', ours, reader), false) THEN
             INSERT INTO pgcapture.ddl_state (kind, relation, name) VALUES ('reader', ours, reader);
         END IF;
@@ -39,6 +40,8 @@ BEGIN
     FOR reader, ours IN DELETE FROM pgcapture.ddl_state WHERE kind = 'reader' AND name <> ALL (readers)
         RETURNING name, relation
     LOOP
+        -- A role must not be able to keep its grant by leaving a transaction open.
+        PERFORM pgcapture.block_grants();
         PERFORM pgcapture.run_own(format('REVOKE SELECT ON %s FROM %I', ours, reader), false)
         FROM pg_roles, pg_class c WHERE rolname = reader AND c.oid = ours;
     END LOOP;
@@ -117,7 +120,8 @@ BEGIN
 END
 $function$;
 
--- For the node: catches up with changes that fire no event trigger.
+-- For the node: catches up with changes that fire no event trigger. If a lock was in the way, pgcapture.postponed is on
+-- afterwards.
 CREATE OR REPLACE FUNCTION pgcapture.maintain(publication_name text, has_replicas boolean)
 RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET lock_timeout = '1s' AS $function$
 DECLARE
@@ -149,9 +153,9 @@ BEGIN
             PERFORM pgcapture.report_stale(kept.relation, ''::text) WHERE kept.has_new_file AND has_replicas;
             PERFORM pgcapture.forget_table(kept.kind, kept.relation);
         ELSIF kept.kind = 'identity' THEN
-            PERFORM pgcapture.keep_writable(kept.relation);
+            PERFORM pgcapture.keep_writable(kept.relation) WHERE pgcapture.block_grants();
         ELSIF kept.kind = 'keyless' THEN
-            PERFORM pgcapture.resume_table(kept.relation, id);
+            PERFORM pgcapture.resume_table(kept.relation, id) WHERE pgcapture.block_grants();
         ELSIF kept.kind = 'unpublished' THEN
             PERFORM pgcapture.republish_table(kept.relation);
         END IF;

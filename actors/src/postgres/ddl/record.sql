@@ -89,7 +89,10 @@ BEGIN
     END IF;
     PERFORM set_config('pgcapture.own_statement', '', true);
     RETURN true;
-EXCEPTION WHEN lock_not_available OR deadlock_detected OR insufficient_privilege THEN
+EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+    PERFORM set_config('pgcapture.postponed', 'on', true);
+    RETURN false;
+WHEN insufficient_privilege THEN
     RETURN false;
 WHEN OTHERS THEN
     RAISE WARNING 'pgcapture could not run %: %', statement, SQLERRM;
@@ -424,7 +427,7 @@ $function$;
 -- extensions, and objects of this server: publications, subscriptions, user mappings and our own schema.
 CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
--- pgcapture DDL capture, version 5
+-- pgcapture DDL capture, version 6
 DECLARE
     is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
     author text := current_setting('pgcapture.caller_role', true);

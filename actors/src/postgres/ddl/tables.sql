@@ -59,7 +59,7 @@ $function$;
 CREATE OR REPLACE FUNCTION pgcapture.is_new_table(id oid)
 RETURNS boolean LANGUAGE plpgsql AS $function$
 BEGIN
-    RETURN EXISTS (SELECT FROM pg_attribute WHERE attrelid = id AND attnum = -1 AND pgcapture.is_recent(xmin));
+    RETURN EXISTS (SELECT FROM pg_attribute WHERE attrelid = id AND attnum = -1 AND pgcapture.is_own_write(xmin));
 END
 $function$;
 
@@ -407,7 +407,8 @@ $function$;
 CREATE OR REPLACE FUNCTION pgcapture.only_casts(words text)
 RETURNS boolean LANGUAGE sql STABLE AS $function$
     SELECT coalesce(regexp_replace(words,
-        '[[:<:]]using[[:space:]]+(?!current_|local|session_|system_|user[[:>:]])("[^"]*"|[a-z_][a-z0-9_]*)[[:space:]]*'
+        '[[:<:]]using[[:space:]]+(?!current_|local|session_|system_|(?:user|"?(?:[xc]min|[xc]max|ctid|tableoid))[[:>:]])'
+            || '("[^"]*"|[a-z_][a-z0-9_]*)[[:space:]]*'
             || '(::[[:space:]]*[a-z0-9_."]+( precision| varying)?([(][0-9, ]+[)])?)*[[:space:]]*(,|$)',
         '', 'gi') !~* '[[:<:]](using|add)[[:>:]]', false)
     AND NOT EXISTS (
@@ -429,12 +430,15 @@ $function$;
 -- consumers have received. before_ddl() has noted the former types.
 CREATE OR REPLACE FUNCTION pgcapture.report_conversion(id oid, tag text, words text)
 RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    former constant jsonb := nullif(current_setting('pgcapture.column_types', true), '');
 BEGIN
-    IF NOT pgcapture.only_casts(words) THEN
-        PERFORM pgcapture.report_stale(id, ''::text);
-    ELSIF tag <> 'ALTER TABLE' OR words ~* '[[:<:]]using[[:>:]]' OR (
-        pgcapture.column_types(id) @> nullif(current_setting('pgcapture.column_types', true), '')::jsonb) IS NOT TRUE
+    -- Types such as regclass hold OIDs, which differ on a replica.
+    IF NOT pgcapture.only_casts(words) OR EXISTS (SELECT FROM jsonb_each_text(former)
+        JOIN pg_type ON oid::text = split_part(value, ' ', 1) WHERE oid < 16384 AND typname ~ '^_?reg')
     THEN
+        PERFORM pgcapture.report_stale(id, ''::text);
+    ELSIF tag <> 'ALTER TABLE' OR words ~* '[[:<:]]using[[:>:]]' OR (pgcapture.column_types(id) @> former) IS NOT TRUE THEN
         PERFORM pgcapture.tell_of_table('table_stale', id, ''::text)
         WHERE NOT EXISTS (SELECT FROM pg_class WHERE oid = id AND relpersistence <> 'p');
     END IF;
@@ -499,8 +503,12 @@ BEGIN
         is_waiting := true;
         PERFORM pgcapture.await_granted_tables(words);
     ELSIF TG_TAG = 'DROP OWNED' THEN
+        words := (pgcapture.running_statement(stack, TG_TAG, false)).words;
+        is_waiting := true;
+        PERFORM pgcapture.await_granted_tables(words);
+        is_waiting := false;
         -- A role that is no superuser cannot revoke our grants with this statement.
-        words := lower(concat(stack, current_query(), (pgcapture.running_statement(stack, TG_TAG, false)).words));
+        words := lower(concat(stack, current_query(), words));
         PERFORM pgcapture.forget_readers(ARRAY(SELECT reader FROM pgcapture.readers()
             WHERE pg_has_role(current_setting('pgcapture.caller_role')::name, reader, 'USAGE')
             AND (position(lower(reader) IN words) > 0 OR words ~ '(current|session)_(user|role)')));
@@ -535,7 +543,8 @@ BEGIN
     ELSIF tag = 'ALTER TABLE' THEN
         -- An attached partition brings its rows into a publication.
         PERFORM pgcapture.report_stale(leaf.relid::oid, pubname::text)
-        FROM (SELECT inhrelid FROM pg_inherits WHERE inhparent = id AND pgcapture.is_recent(xmin) OFFSET 0) attached,
+        FROM (SELECT inhrelid FROM pg_inherits WHERE inhparent = id AND pgcapture.is_recent(xmin)
+            AND pgcapture.is_own_write(xmin) OFFSET 0) attached,
             pg_partition_tree(inhrelid) leaf, pg_partition_ancestors(id) above
         JOIN pg_publication_rel r ON prrelid = above.relid JOIN pg_publication p ON p.oid = pgcapture.main_publication(prpubid)
         WHERE leaf.isleaf AND (pg_relation_size(leaf.relid) > 0 OR NOT pgcapture.is_new_table(leaf.relid::oid))

@@ -64,7 +64,43 @@ BEGIN
 END
 $function$;
 
--- GRANT and REVOKE wait for an open transaction that has changed the table's catalog row, and can then fail.
+-- Lists the tables on which a DROP OWNED revokes privileges.
+CREATE OR REPLACE FUNCTION pgcapture.revoked_tables(words text)
+RETURNS SETOF oid LANGUAGE sql STABLE AS $function$
+    SELECT objid FROM regexp_matches(substring(words FROM '(?i)^[[:space:]]*drop[[:space:]]+owned[[:space:]]+by(.*)$'),
+        '(?:"[^"]*")+|[^[:space:],;"]+', 'g') item
+    JOIN pg_shdepend ON refclassid = 'pg_authid'::regclass AND refobjid = to_regrole(CASE
+        WHEN item[1] ~* '^current_(user|role)$' THEN quote_ident(current_setting('pgcapture.caller_role'))
+        WHEN item[1] ~* '^session_user$' THEN quote_ident(session_user) ELSE item[1] END)
+    WHERE classid = 'pg_class'::regclass AND deptype = 'a'
+    AND dbid = (SELECT oid FROM pg_database WHERE datname = current_database())
+$function$;
+
+-- GRANT, REVOKE and DROP OWNED update a table's catalog row without locking the table, and fail if another transaction
+-- updates it first. A lock on pgcapture.ddl_patterns keeps them apart from the node, which calls this before it updates
+-- such a row. Returns false while a transaction that has run one of these statements is open.
+CREATE OR REPLACE FUNCTION pgcapture.block_grants()
+RETURNS boolean LANGUAGE plpgsql AS $function$
+BEGIN
+    LOCK TABLE pgcapture.ddl_patterns IN EXCLUSIVE MODE NOWAIT;
+    RETURN true;
+EXCEPTION WHEN lock_not_available THEN
+    PERFORM set_config('pgcapture.postponed', 'on', true);
+    RETURN false;
+END
+$function$;
+
+-- The application's side of block_grants(). If the node does not finish, the statement runs without the lock.
+CREATE OR REPLACE FUNCTION pgcapture.await_node()
+RETURNS void LANGUAGE plpgsql SET lock_timeout = '10s' AS $function$
+BEGIN
+    LOCK TABLE pgcapture.ddl_patterns IN ROW SHARE MODE;
+EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+    NULL;
+END
+$function$;
+
+-- GRANT, REVOKE and DROP OWNED wait for an open transaction that has changed the table's catalog row, and can then fail.
 -- keep_writable() changes that row for statements that otherwise would not. Waiting here lets them succeed.
 CREATE OR REPLACE FUNCTION pgcapture.await_granted_tables(words text)
 RETURNS void LANGUAGE plpgsql AS $function$
@@ -72,8 +108,11 @@ DECLARE
     horizon constant xid8 := pg_snapshot_xmax(pg_current_snapshot());
     altered record;
 BEGIN
+    PERFORM pgcapture.await_node();
     FOR altered IN SELECT oid::regclass AS name, xmax AS writer FROM pg_class
-        WHERE oid = ANY (ARRAY(SELECT pgcapture.granted_tables(words))) AND relkind IN ('r', 'p') AND NOT xmax = '0'::xid
+        WHERE oid = ANY (CASE WHEN words ~* '^[[:space:]]*drop' THEN ARRAY(SELECT pgcapture.revoked_tables(words))
+            ELSE ARRAY(SELECT pgcapture.granted_tables(words)) END)
+        AND relkind IN ('r', 'p') AND NOT xmax = '0'::xid
     LOOP
         BEGIN
             CONTINUE WHEN pg_xact_status((horizon::text::numeric + age(horizon::xid) - age(altered.writer))::text::xid8)

@@ -53,7 +53,9 @@ impl Sides {
     /// `REASSIGN OWNED`.
     async fn report_silent_changes(&mut self) -> Result<(), SourceError> {
         let publication = &self.pair.source.publication;
-        Ok(maintain_ddl_capture(self.from.connection(), publication, true).await?)
+        // If a lock keeps a table from being published, the checks of the switchover report the table.
+        maintain_ddl_capture(self.from.connection(), publication, true).await?;
+        Ok(())
     }
 }
 

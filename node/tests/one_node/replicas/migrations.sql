@@ -175,3 +175,12 @@ ALTER PROCEDURE later SET role TO heir;
 CREATE TABLE clock_cast (id int PRIMARY KEY, at text);
 INSERT INTO clock_cast VALUES (1, 'now');
 ALTER TABLE clock_cast ALTER at TYPE timestamptz USING at::timestamptz;
+-- ====
+-- Casts of values that belong to one server.
+CREATE TABLE system_cast (id int PRIMARY KEY, v int);
+CREATE TABLE oid_cast (id int PRIMARY KEY);
+INSERT INTO system_cast VALUES (1);
+INSERT INTO oid_cast VALUES (1);
+ALTER TABLE oid_cast ADD v regclass DEFAULT 'system_cast';
+ALTER TABLE system_cast ALTER v TYPE bigint USING xmin::text::bigint;
+ALTER TABLE oid_cast ALTER v DROP DEFAULT, ALTER v TYPE bigint;

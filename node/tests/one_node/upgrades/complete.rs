@@ -284,3 +284,23 @@ async fn a_switchover_waits_for_the_tables_of_a_migration() -> Result<()> {
     assert_eq!(harness.server.value("SELECT id FROM t").await?, "8");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_source_can_retire_a_role_with_the_name_of_the_replicas_login() -> Result<()> {
+    let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
+    let role = "CREATE ROLE retired SUPERUSER LOGIN";
+    new.sql(role).await?;
+    let schema = format!("{T}; {role}; SET ROLE retired; CREATE TABLE own (id int PRIMARY KEY)");
+    harness.captures(&schema, "").await?;
+    let start = format!("upgrade start shop --to {}", url_as("retired", &new));
+    harness.node.run(&start).await?;
+    harness
+        .server
+        .sql("DROP OWNED BY retired; INSERT INTO t VALUES (8)")
+        .await?;
+    new.until(
+        "SELECT count(*) FROM t WHERE id = 8 AND to_regclass('own') IS NULL",
+        "1",
+    )
+    .await
+}
