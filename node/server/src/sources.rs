@@ -42,7 +42,7 @@ mod status;
 mod topic_capture;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     sync::{Arc, Mutex, OnceLock, PoisonError},
     time::Duration,
@@ -122,6 +122,8 @@ pub struct Sources {
     guard: WalGuard,
     running: JobTable<Running>,
     idle_wal: IdleWal,
+    /// The error codes that have a warning gauge.
+    warning_codes: Mutex<BTreeSet<&'static str>>,
     diagnostics: Mutex<BTreeMap<String, Diagnostic>>,
     /// Epochs that an agent has already used, including before this node restarted.
     used_epochs: Mutex<BTreeMap<String, Epoch>>,
@@ -181,6 +183,7 @@ impl Sources {
             guard: agent.wal_guard.with_defaults(),
             running: JobTable::default(),
             idle_wal: IdleWal::new(),
+            warning_codes: Mutex::new(status::WARNINGS.into()),
             diagnostics: Mutex::default(),
             used_epochs: Mutex::new(used),
             report: watch::Sender::default(),

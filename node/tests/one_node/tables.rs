@@ -5,7 +5,10 @@ use pgcapture_harness::{Consumer, Harness, Node, Result, Server};
 
 use crate::{
     PROGRAM, T,
-    support::setups::{captured_with, with_tables},
+    support::{
+        assertions::has_metrics,
+        setups::{captured_with, with_tables},
+    },
 };
 
 /// Changes and dumped rows of a partitioned table use the parent's name and columns, whichever
@@ -154,6 +157,9 @@ async fn an_unlogged_partition_of_a_captured_table_is_reported() -> Result<()> {
         server.sql(&status.await?.warnings[0].next).await?;
         server.sql("ALTER TABLE late SET UNLOGGED").await?;
     }
+    let exclude = "source set shop --exclude public.late # stops the capture of 1 table … late … partition by partition";
+    let output = node.run(exclude).await?;
+    assert!(!(output.stdout + &output.stderr).contains("also delivered"));
     Ok(())
 }
 
@@ -189,6 +195,8 @@ async fn event_triggers_that_a_setting_disables_are_reported() -> Result<()> {
         .until_source("shop", "a warning", |status| !status.warnings.is_empty())
         .await?;
     assert_eq!(warned.warnings[0].code, "PGC-S84");
+    let gauge = r#"pgcapture_source_warning{source="shop",code="PGC-S84"}"#;
+    has_metrics(node, &[&format!("{gauge} 1")]).await?;
     server.sql(&warned.warnings[0].next).await?;
     assert_eq!(
         server
@@ -197,6 +205,6 @@ async fn event_triggers_that_a_setting_disables_are_reported() -> Result<()> {
         "0"
     );
     node.until_source("shop", "no warning", |status| status.warnings.is_empty())
-        .await
-        .map(drop)
+        .await?;
+    has_metrics(node, &[&format!("{gauge} 0")]).await
 }

@@ -4,7 +4,7 @@
 //! new publication must therefore be older than all unread WAL. Otherwise, servers up to version 17
 //! fail permanently at changes that predate it, and later versions skip those changes.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, mem, time::Duration};
 
 use pgcapture_actors::postgres::{
     Connection, PgError,
@@ -82,10 +82,12 @@ impl Sources {
                 }
                 plan.sql.extend(changes.statements(name));
                 if !changes.drop.is_empty() {
-                    coverage.unrequested.retain(|it| !changes.drop.contains(it));
+                    let remaining = changes.without_dropped(found, &tables);
+                    let former =
+                        mem::replace(&mut coverage, evaluate(Some(&remaining), &spec, &tables));
                     // With the patterns, a change that leaves no table is an error.
                     plan.patterns.clone_from(&after.tables);
-                    plan.warn_of_dropped(&changes.drop);
+                    plan.warn_of_dropped(&changes.lost_tables(&former, &coverage));
                 }
                 // The agent also updates the patterns, but until it does, a new table would be
                 // published according to the old ones.

@@ -1,6 +1,6 @@
 //! Source status for the API, metrics and readiness.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::PoisonError, time::Duration};
 
 use pgcapture_actors::{
     agent::{AgentState, AgentStatus, Diagnostic},
@@ -26,8 +26,8 @@ const STATES: [&str; 8] = [
     PAUSED,
 ];
 
-/// The error codes that can appear as warnings of a source.
-const WARNINGS: [&str; 13] = [
+/// The warnings whose gauges exist from the start. Any other warning gets its gauge when it first occurs.
+pub(super) const WARNINGS: [&str; 13] = [
     codes::source::READER_DIFFERS.code,
     codes::log::DISK_LOW.code,
     codes::source::IDENTITY_MISSING.code,
@@ -236,6 +236,7 @@ impl Sources {
             );
             gauge("pgcapture_slot_wal_seconds_to_guard", seconds);
             report_tables(&source.name, &status);
+            self.report_warnings(&source.name, &status.warnings);
             let gaps = state.gaps(&source.name).iter();
             let open = gaps.filter(|gap| is_own && gap.to.is_none());
             gauge("pgcapture_gap_open", open.count() as f64);
@@ -247,6 +248,20 @@ impl Sources {
             }
         }
     }
+
+    /// Sets the gauge of each warning to 1 while it is active, and to 0 otherwise.
+    fn report_warnings(&self, source: &str, active: &[Diagnostic]) {
+        let mut codes = self
+            .warning_codes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        codes.extend(active.iter().map(|warning| warning.code));
+        for &code in codes.iter() {
+            let is_active = active.iter().any(|warning| warning.code == code);
+            let labels = [("source", source.to_owned()), ("code", code.to_owned())];
+            metrics::gauge!("pgcapture_source_warning", &labels).set(u8::from(is_active));
+        }
+    }
 }
 
 const fn measures_wal(state: AgentState) -> bool {
@@ -256,8 +271,7 @@ const fn measures_wal(state: AgentState) -> bool {
     )
 }
 
-/// Sets a source's gauges for captured tables, the active reader and warnings. A warning gauge is 1
-/// while the warning is active.
+/// Sets a source's gauges for captured tables and the active reader.
 fn report_tables(source: &str, status: &AgentStatus) {
     let tables = status.tables.as_deref();
     let counts = tables.map_or((0, 0), |it| (it.captured.len(), it.left_out.len()));
@@ -274,11 +288,6 @@ fn report_tables(source: &str, status: &AgentStatus) {
         let labels = [("source", source.to_owned()), ("reader", reader.to_owned())];
         metrics::gauge!("pgcapture_source_reader", &labels)
             .set(u8::from(status.reader.name == reader));
-    }
-    for code in WARNINGS {
-        let stands = status.warnings.iter().any(|warning| warning.code == code);
-        let labels = [("source", source.to_owned()), ("code", code.to_owned())];
-        metrics::gauge!("pgcapture_source_warning", &labels).set(f64::from(u8::from(stands)));
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Publication, Table, TableSpec,
+    Coverage, Publication, Table, TableSpec,
     evaluate::{Evaluator, Selection, evaluate},
     quote_ident, sql_name,
 };
@@ -17,6 +17,28 @@ pub struct Changes {
 }
 
 impl Changes {
+    /// Returns the publication without the tables to drop.
+    #[must_use]
+    pub fn without_dropped(&self, publication: &Publication, tables: &[Table]) -> Publication {
+        let mut remaining = publication.clone();
+        for table in tables.iter().filter(|it| self.drop.contains(&it.name)) {
+            remaining.members.remove(&table.oid);
+        }
+        remaining
+    }
+
+    /// Returns the tables whose capture stops. If a partitioned table is replaced by some of its
+    /// partitions, only the others are lost.
+    #[must_use]
+    pub fn lost_tables(&self, before: &Coverage, after: &Coverage) -> Vec<TableName> {
+        if !after.split.iter().any(|it| self.drop.contains(&it.table)) {
+            return self.drop.clone();
+        }
+        let mut lost = before.unrequested.clone();
+        lost.retain(|it| !after.unrequested.contains(it));
+        lost
+    }
+
     /// Returns the `ALTER PUBLICATION` statements. Tables are added before others are dropped, so
     /// that no change is missed when one table replaces another.
     #[must_use]

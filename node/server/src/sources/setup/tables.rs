@@ -72,6 +72,9 @@ impl SourcePlan {
 
     /// Reports the tables that a change removes from the publication.
     pub(in crate::sources) fn warn_of_dropped(&mut self, tables: &[TableName]) {
+        if tables.is_empty() {
+            return;
+        }
         let names: Vec<_> = tables.iter().map(sql_name).collect();
         let (count, names) = (names.len(), name_list(&names));
         let text = format!("this stops the capture of {count} table(s): {names}");
