@@ -3,6 +3,7 @@
 
 mod cleanup;
 mod database;
+mod extensions;
 mod fence;
 mod globals;
 mod inventory;

@@ -1,6 +1,7 @@
 //! Upgrades behave as documented: cutover and rollback under load, and every kind of obstacle or
 //! interruption.
 
+mod catalogs;
 mod complete;
 mod same_effect;
 

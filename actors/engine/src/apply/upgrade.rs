@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::codes::{ErrorCode, upgrade as codes};
+use crate::codes::{ErrorCode, source::TABLES_MISSING, upgrade as codes};
 
 /// Maximum names listed in one message. The rest are only counted.
 const NAMES_MAX: usize = 10;
@@ -25,8 +25,13 @@ pub enum Topic {
     UnloggedPartitions,
     /// Columns that store OIDs, such as `regclass`.
     OidColumns,
-    /// Stored generated columns that call a function which is not built in, and so may have changed.
+    /// Stored generated columns that use text search or a function which is not built in. Both may
+    /// have changed.
     Recomputed,
+    /// Changes to the system's schemas and to members of extensions, which `pg_dump` omits.
+    CatalogChanges,
+    /// Roles with `CREATEROLE`.
+    RoleManagers,
     /// Logical slots other than the source's.
     OtherSlots,
     /// Privileges that the role lacks for fencing writes, and writers that would bypass the fence.
@@ -78,11 +83,9 @@ impl Inventory {
         self.0.remove(&(topic, name.to_owned()));
     }
 
-    /// Returns whether UPDATE requires the generated columns of a replica identity to be published,
-    /// as it does from PostgreSQL 18 on.
-    fn checks_generated(&self) -> bool {
+    fn has_major(&self, oldest: u32) -> bool {
         let major = self.get(Topic::Version, "major");
-        major.and_then(|it| it.parse::<u32>().ok()) >= Some(18)
+        major.and_then(|it| it.parse::<u32>().ok()) >= Some(oldest)
     }
 
     fn of(&self, topic: Topic) -> impl Iterator<Item = (&str, &str)> {
@@ -135,8 +138,8 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         let differs = other.get(Topic::Passwords, role)? != hash;
         differs.then(|| role.to_owned())
     });
-    let generated = match other.checks_generated() && !source.checks_generated() {
-        true => source.names(Topic::GeneratedIdentities),
+    let affected_by = |major, topic| match other.has_major(major) && !source.has_major(major) {
+        true => source.names(topic),
         false => Vec::new(),
     };
     let rights = (&codes::NO_PRIVILEGE, true);
@@ -162,12 +165,16 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         (differs, "roles whose stored passwords differ", passwords.collect()),
         (differs, "server settings that will change", changing(Topic::ServerSettings, Topic::ServerSettings)),
         (differs, "the stream will include stored generated columns, because PostgreSQL 18 requires them for \
-                   updates", generated),
+                   updates", affected_by(18, Topic::GeneratedIdentities)),
+        (differs, "roles with CREATEROLE, which from PostgreSQL 16 on need the ADMIN OPTION of each role that they \
+                   manage", affected_by(16, Topic::RoleManagers)),
         (differs, "columns that store OIDs, which differ in the other database", source.names(Topic::OidColumns)),
         (differs, "generated columns that are computed again, with the current version of their functions", source.names(Topic::Recomputed)),
-        ((&crate::codes::source::TABLES_MISSING, true), "unlogged partitions of captured tables; make them logged or exclude them",
+        ((&TABLES_MISSING, true), "unlogged partitions of captured tables; make them logged or exclude them",
             source.names(Topic::UnloggedPartitions)),
         (stays, "unlogged tables, whose rows are not copied", source.names(Topic::Unlogged)),
+        (stays, "changes to objects of PostgreSQL or of extensions, which you must repeat in the other database",
+            lacking(Topic::CatalogChanges, Topic::CatalogChanges)),
         (stays, "other logical slots, which are not copied", source.names(Topic::OtherSlots)),
         (stays, "other publications and subscriptions, which are not copied", lacking(Topic::OtherReplication, Topic::OtherReplication)),
     ];
@@ -210,17 +217,24 @@ mod tests {
     }
 
     #[test]
-    fn generated_identities_are_reported_only_when_upgrading_to_18() {
+    fn a_new_rule_is_reported_only_when_the_upgrade_passes_its_version() {
         let server = |major| {
             let mut inventory = Inventory::default();
             inventory.add(Topic::Version, "major", major);
             inventory.add(Topic::GeneratedIdentities, "posts", "");
+            inventory.add(Topic::RoleManagers, "admin", "");
             inventory
         };
         let count = |from, to| findings(&server(from), &server(to), false).len();
         assert_eq!(
-            [count("15", "18"), count("15", "17"), count("18", "19")],
-            [1, 0, 0]
+            [
+                count("15", "18"),
+                count("15", "17"),
+                count("16", "17"),
+                count("17", "18"),
+                count("18", "19")
+            ],
+            [2, 1, 0, 1, 0]
         );
     }
 

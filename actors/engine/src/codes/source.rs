@@ -697,8 +697,8 @@ pub const DDL_MISSING: ErrorCode = ErrorCode {
     title: "the source's DDL is not captured",
     text: "Event triggers record every statement that changes the schema. Only a superuser can create them \
            or, on a managed service, a role that the provider designates. The publication must also \
-           include the table pgcapture.ddl_logs. Rows are still captured, each with the columns that it \
-           had when it was written.",
+           include the table pgcapture.ddl_logs, and the setting event_triggers must be on. Rows are \
+           still captured, each with the columns that it had when it was written.",
     next: "Ask a database administrator to run the SQL printed by: pgcapture source ddl install NAME \
            --print. If you do not need DDL capture, use --ddl off.",
 };

@@ -53,7 +53,8 @@ pub const MISSING: ErrorCode = ErrorCode {
     code: "PGC-U04",
     title: "the other server lacks a type or collation that the database uses",
     text: "Built-in types and operating system collations are provided by the server, so they are not copied \
-           with the schema.",
+           with the schema. The same holds for the routines of an extension, which can differ between its \
+           versions.",
     next: "install the missing item on the other server (for a collation: install its locale, then run \
            pg_import_system_collations), or change the columns that use it",
 };
@@ -119,8 +120,8 @@ pub const NOT_REPLICATED: ErrorCode = ErrorCode {
     code: "PGC-U11",
     title: "some objects or changes are not replicated to the other database",
     text: "The following stay on their own server: rows of unlogged tables, schema changes made without DDL \
-           capture, other replication slots, publications, subscriptions, tablespaces and physical \
-           standbys.",
+           capture, other replication slots, publications, subscriptions, tablespaces, physical \
+           standbys, and changes to objects of PostgreSQL or of extensions.",
     next: "recreate or reload these on the other server after the switchover. If DDL capture is disabled, \
            run `pgcapture source ddl install SOURCE`, or do not change the schema until the upgrade is \
            finished",

@@ -39,8 +39,8 @@ facts (place, topic, name, value, new_role, setting, statement) AS (
         CASE WHEN major >= 15 THEN concat('GRANT ', privilege_type, ' ON PARAMETER ', quote_ident(parname), ' TO ', role,
             CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END) END
         FROM target, parameters, aclexplode(paracl) JOIN roles ON oid = grantee WHERE NOT rolsuper
-    UNION ALL SELECT 5, 'role', format('setting %s of %s', name, coalesce('role ' || role, 'all roles')), value, role, name,
-        'ALTER ROLE ' || role || clause FROM settings WHERE setdatabase = 0
+    UNION ALL SELECT 5, 'role', format('setting %s of %s', name, coalesce('role ' || role, 'all roles (set it manually)')),
+        value, role, name, 'ALTER ROLE ' || role || clause FROM settings WHERE setdatabase = 0
     -- The fence is ours to set.
     UNION ALL SELECT 6, 'setting', concat('setting ', name, ' of role ' || role), value, NULL, name,
         concat('ALTER ', 'ROLE ' || role || ' IN ', 'DATABASE ', quote_ident(database), clause)

@@ -25,6 +25,11 @@ const UNFENCEABLE: &str = "SELECT format('role %I does not own the database', cu
 const OFFERED: &str = "SELECT 'type ' || typname AS name FROM pg_type WHERE typnamespace = 'pg_catalog'::regnamespace \
      UNION SELECT 'collation ' || collname FROM pg_collation WHERE collnamespace = 'pg_catalog'::regnamespace";
 
+const CATALOG_CHANGES: &str = include_str!("catalog_changes.sql");
+
+const ROLE_MANAGERS: &str =
+    "SELECT quote_ident(rolname) AS name FROM pg_roles WHERE rolcreaterole AND NOT rolsuper";
+
 const OFFERED_EXTENSIONS: &str = "SELECT name, coalesce(installed_version, default_version) AS value FROM pg_available_extensions";
 
 /// The columns differ between major versions. Reading the row as JSON makes a missing column NULL.
@@ -120,9 +125,10 @@ fn inventory_queries() -> Vec<(Topic, String)> {
     let recomputed = format!(
         "SELECT {NAME} || '.' || quote_ident(attname) AS name FROM {columns} \
          JOIN pg_attrdef f ON (adrelid, adnum) = (attrelid, attnum) \
-         WHERE attgenerated = 's' AND NOT relispartition AND EXISTS (SELECT FROM pg_depend \
+         WHERE attgenerated = 's' AND NOT relispartition \
+         AND (pg_get_expr(adbin, adrelid) ~ '::reg(config|dictionary)' OR EXISTS (SELECT FROM pg_depend \
          WHERE (classid, objid, objsubid) IN ((f.tableoid, f.oid, 0), (c.tableoid, c.oid, attnum)) \
-         AND refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass))"
+         AND refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass)))"
     );
     let unlogged_partitions = format!(
         "SELECT {NAME} AS name FROM {RELATIONS} WHERE relkind = 'r' AND relpersistence = 'u' AND c.oid IN ({})",
@@ -149,6 +155,8 @@ fn inventory_queries() -> Vec<(Topic, String)> {
         (Topic::Unfenceable, UNFENCEABLE.to_owned()),
         (Topic::OidColumns, numbers),
         (Topic::Recomputed, recomputed),
+        (Topic::CatalogChanges, CATALOG_CHANGES.to_owned()),
+        (Topic::RoleManagers, ROLE_MANAGERS.to_owned()),
         (Topic::Used, used),
         (Topic::Offered, OFFERED.to_owned()),
         (Topic::Extensions, extensions.to_owned()),

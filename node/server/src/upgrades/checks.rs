@@ -12,6 +12,7 @@ use pgcapture_actors::{
         upgrade::{Database, Globals},
     },
 };
+use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
     apply::upgrade::{Inventory, Topic, listed, obstacles},
     cluster::{Origin, Source},
@@ -235,6 +236,9 @@ impl Upgrades {
                 false => plan.warn(obstacle.error_code, obstacle.text),
             }
         }
+        if is_new {
+            check_extension_grants(&mut plan, from, to).await?;
+        }
         check_features(&mut plan, source, from, to, options.is_partial).await?;
         self.check_own(&mut plan, source);
         let [old, new] = [from, to].map(|it| it.connection().server_version() / 10_000);
@@ -288,4 +292,23 @@ impl Upgrades {
             ));
         }
     }
+}
+
+async fn check_extension_grants(
+    plan: &mut SourcePlan,
+    from: &mut Database,
+    to: &mut Database,
+) -> Result<(), SourceError> {
+    let routines = to.missing_granted_routines(from).await?;
+    if !routines.is_empty() {
+        let text = format!(
+            "privileges cannot be copied, because the new version of their extension lacks these routines: {}",
+            listed(&routines)
+        );
+        let next = "in the new database, run CREATE EXTENSION with the source's SCHEMA and VERSION, and update the \
+                    extension after the upgrade; or revoke the privileges in the source until then";
+        let check = Check::with_code(CheckSeverity::Error, &codes::MISSING, text);
+        plan.checks.push(check.next(next));
+    }
+    Ok(())
 }

@@ -1,0 +1,39 @@
+-- Changes that pg_dump omits: objects added to the system's schemas, and altered objects of PostgreSQL or of an extension.
+--
+-- An object counts as altered if its catalog row is newer than its installation. initdb installs plpgsql last. A routine
+-- whose privileges have changed is left out, because that explains its newer row and pg_dump copies privileges.
+WITH initdb AS (
+    SELECT xmin::text::bigint AS last_xid FROM pg_language
+    WHERE lanname = 'plpgsql' AND oid < 16384
+),
+
+objects (classid, objid, schema_oid, written) AS (
+    SELECT p.tableoid, p.oid, p.pronamespace, CASE WHEN p.proacl IS NOT DISTINCT FROM i.initprivs THEN p.xmin END
+    FROM pg_proc AS p LEFT JOIN pg_init_privs AS i ON p.tableoid = i.classoid AND p.oid = i.objoid
+    UNION ALL
+    SELECT tableoid, oid, dictnamespace, xmin FROM pg_ts_dict
+    UNION ALL
+    SELECT c.tableoid, c.oid, c.cfgnamespace, m.xmin
+    FROM pg_ts_config AS c LEFT JOIN pg_ts_config_map AS m ON c.oid = m.mapcfg
+    UNION ALL
+    -- DROP MAPPING writes the dependencies again.
+    SELECT c.tableoid, c.oid, c.cfgnamespace, d.xmin
+    FROM pg_ts_config AS c INNER JOIN pg_depend AS d ON c.tableoid = d.classid AND c.oid = d.objid
+    UNION ALL
+    SELECT tableoid, oid, NULL, xmin FROM pg_cast
+    UNION ALL
+    SELECT tableoid, oid, oprnamespace, NULL FROM pg_operator
+    UNION ALL
+    SELECT tableoid, oid, typnamespace, NULL FROM pg_type
+    WHERE typelem = 0 AND typtype <> 'm'
+)
+
+SELECT DISTINCT pg_describe_object(o.classid, o.objid, 0) AS name
+FROM objects AS o
+LEFT JOIN pg_depend AS d ON o.classid = d.classid AND o.objid = d.objid AND d.deptype = 'e'
+LEFT JOIN pg_extension AS e ON d.refobjid = e.oid
+WHERE CASE
+    WHEN o.objid < 16384 THEN o.written::text::bigint > (SELECT initdb.last_xid FROM initdb)
+    WHEN e.oid IS NOT NULL THEN age(o.written) < least(age(e.xmin), age(d.xmin))
+    ELSE o.schema_oid IN (to_regnamespace('pg_catalog'), to_regnamespace('information_schema'))
+END
