@@ -20,6 +20,31 @@ install_pulsar() {
     say "using Apache Pulsar in $home"
 }
 
+# use_pulsar_class_archive: lets Pulsar's programs map their classes from an archive, which makes them start with less
+# CPU time. The first test run on a machine lists the classes, and the second creates the archive.
+use_pulsar_class_archive() {
+    local java=${JAVA_HOME:+$JAVA_HOME/bin/}java key place list
+    key=$({ "$java" -version 2>&1 && ls -l "$PGCAPTURE_PULSAR_HOME"/lib/*; } | cksum | cut -d' ' -f1)
+    place=${XDG_CACHE_HOME:-$HOME/.cache}/pgcapture/pulsar-classes-$key
+    mkdir -p "$place"
+    if [[ ! -e $place/archive ]] && compgen -G "$place/*.list" >/dev/null; then
+        # The last line of a killed program may be incomplete. The IDs hold only within one list.
+        for list in "$place"/*.list; do sed '$d; / source: /d; s/ id: .*//' "$list"; done | awk '!seen[$0]++' >"$place/all"
+        rm "$place"/*.list
+        if "$java" -Xshare:dump -XX:+UseSerialGC "-XX:SharedClassListFile=$place/all" \
+            "-XX:SharedArchiveFile=$place/partial" -cp "$PGCAPTURE_PULSAR_HOME/lib/*" >"$place/log" 2>&1; then
+            mv "$place/partial" "$place/archive"
+        else
+            say "cannot archive Pulsar's classes, so the tests take longer; see $place/log"
+        fi
+    fi
+    if [[ -e $place/archive ]]; then
+        export PGCAPTURE_PULSAR_JAVA_OPTION=-XX:SharedArchiveFile=$place/archive
+    else
+        export PGCAPTURE_PULSAR_JAVA_OPTION=-XX:DumpLoadedClassList=$place/%p.list
+    fi
+}
+
 # has_java: succeeds if the installed Java is new enough for Pulsar.
 has_java() {
     local said

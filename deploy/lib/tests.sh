@@ -21,7 +21,11 @@ install_test_tools() {
             "install pip and venv for it, or put another python3 first on PATH"
     install_pglogical
     has_go || use_fetched_go
-    install_pulsar || say "Apache Pulsar is unavailable: skipping the tests that need it"
+    if install_pulsar; then
+        use_pulsar_class_archive
+    else
+        say "Apache Pulsar is unavailable: skipping the tests that need it"
+    fi
     install_sink_targets
     install_operations_tools
     install_package_test_tools

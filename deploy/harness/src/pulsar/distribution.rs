@@ -18,6 +18,9 @@ const HOME_VARIABLE: &str = "PGCAPTURE_PULSAR_HOME";
 /// quickstart has installed Pulsar.
 const REQUIRED: &str = "PGCAPTURE_PULSAR_REQUIRED";
 
+/// Environment variable with one more option for Java. The quickstart names a class archive in it.
+const JAVA_OPTION: &str = "PGCAPTURE_PULSAR_JAVA_OPTION";
+
 /// A distribution's directory name is this prefix followed by the version.
 const PREFIX: &str = "apache-pulsar-";
 
@@ -138,6 +141,7 @@ impl Distribution {
         let Memory { heap, direct } = memory;
         let mut command = Command::new(&self.java);
         command.current_dir(folder).args(OPTIONS);
+        command.args(env::var_os(JAVA_OPTION));
         for opened in OPENED {
             command.args(["--add-opens", &format!("{opened}=ALL-UNNAMED")]);
         }
