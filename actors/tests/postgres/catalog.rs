@@ -338,7 +338,7 @@ fn install_certificate(server: &Server) -> String {
 }
 
 #[tokio::test]
-async fn the_tables_fingerprint_changes_only_when_table_definitions_do() {
+async fn the_tables_fingerprint_changes_only_when_definitions_or_owners_do() {
     let mut source = Source::start().await;
     let mut mark = catalog::tables_fingerprint(&mut source.sql).await.unwrap();
     let steps = [
@@ -356,6 +356,12 @@ async fn the_tables_fingerprint_changes_only_when_table_definitions_do() {
             true,
         ),
         ("ALTER TABLE u RENAME TO v", true),
+        (
+            "CREATE ROLE leaver SUPERUSER; SET ROLE leaver; CREATE TEMP TABLE y ()",
+            false,
+        ),
+        ("CREATE VIEW w AS SELECT; RESET ROLE", true),
+        ("REASSIGN OWNED BY leaver TO session_user", true),
     ];
     for (statement, is_change) in steps {
         source.run(statement).await;

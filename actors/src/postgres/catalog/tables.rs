@@ -61,7 +61,7 @@ const TABLES: &str = "\
 
 /// The catalogs that determine which tables are captured. Temporary tables are excluded because
 /// they change constantly and are never captured.
-const CATALOGS: [&str; 9] = [
+const CATALOGS: [&str; 10] = [
     "pg_class WHERE relkind IN ('r', 'p', 'f') AND relpersistence <> 't'",
     "pg_constraint WHERE contype = 'p' AND connamespace NOT IN \
      (SELECT oid FROM pg_namespace WHERE nspname LIKE 'pg\\_temp\\_%')",
@@ -72,6 +72,11 @@ const CATALOGS: [&str; 9] = [
     "pg_publication_namespace",
     "pg_event_trigger",
     "pg_db_role_setting WHERE setconfig::text LIKE '%event_triggers=%'",
+    // Replicas must follow REASSIGN OWNED, which fires no event trigger and may change no table.
+    "pg_shdepend WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database()) \
+     AND classid = ANY ('{pg_class, pg_proc, pg_type}'::regclass[]) AND deptype = 'o' \
+     AND objid NOT IN (SELECT objid FROM pg_depend WHERE refclassid = 'pg_namespace'::regclass \
+         AND refobjid IN (SELECT oid FROM pg_namespace WHERE nspname LIKE 'pg\\_temp\\_%'))",
 ];
 
 /// Returns a publication, or `None` if it does not exist. Poll this while a slot is being read: a
@@ -250,7 +255,7 @@ fn table(row: &Row, minds_generated: bool) -> Result<Table, PgError> {
     })
 }
 
-/// Returns a fingerprint that changes whenever the database's tables or publications change.
+/// Returns a fingerprint that changes whenever the database's tables, publications or owners change.
 ///
 /// A statement never updates a catalog row in place, so every changed row gets a newer `xmin`. The
 /// row count and the sum of `xmin` therefore detect anything that was added, dropped or altered.

@@ -2,7 +2,7 @@
 --
 -- State of kind `owner` has witnesses: a role, an object that it owns with that object's catalog, and the oldest
 -- transaction that was running when the row was written. REASSIGN OWNED gives the role's witnesses another owner. They are
--- checked before every statement and by the node.
+-- checked before every statement, after every drop, and by the node.
 --
 -- A role keeps its oldest witness and its newest. A concurrent REASSIGN OWNED moves the oldest but may not see the newest,
 -- which is then the witness for the next one.
@@ -39,14 +39,16 @@ BEGIN
     IF current_setting('transaction_isolation') = 'serializable' THEN
         RETURN;
     ELSIF of_all THEN
+        -- Another transaction may be deleting the rows that have an xmax.
         INSERT INTO pgcapture.ddl_state (kind, name, relation, object, value)
         SELECT 'owner', rolname, classid, objid, pg_snapshot_xmin(pg_current_snapshot()) FROM (
             SELECT DISTINCT ON (refobjid) refobjid, classid, objid FROM pg_shdepend
             WHERE dbid = here AND deptype = 'o' AND classid <> ALL (unfit)
-            AND objid NOT IN (SELECT oid FROM pg_class WHERE relpersistence = 't') ORDER BY refobjid, objid) oldest
+            AND objid NOT IN (SELECT oid FROM pg_class WHERE relpersistence = 't')
+            ORDER BY refobjid, xmax <> '0'::xid, objid) oldest
         JOIN pg_roles ON oid = refobjid
-        WHERE rolname NOT IN (
-            SELECT name FROM pgcapture.ddl_state WHERE kind = 'owner' AND pgcapture.owns_object(name, relation, object));
+        WHERE rolname NOT IN (SELECT name FROM pgcapture.ddl_state
+            WHERE kind = 'owner' AND xmax = '0'::xid AND pgcapture.owns_object(name, relation, object));
         RETURN;
     END IF;
     FOR witness IN SELECT DISTINCT ON (refobjid) pg_get_userbyid(refobjid) AS owner, classid, objid

@@ -652,6 +652,10 @@ BEGIN
             PERFORM pgcapture.keep_writable(id);
         END LOOP;
     END IF;
+    -- Replace dropped witnesses now, because REASSIGN OWNED may be the next statement.
+    IF TG_EVENT = 'ddl_command_end' AND (TG_TAG ~ '^DROP' OR TG_TAG = 'ALTER TABLE' AND words ~* '[[:<:]]drop[[:>:]]') THEN
+        PERFORM pgcapture.check_owners();
+    END IF;
     -- These can take a role's last privilege on a table.
     IF (TG_TAG IN ('REVOKE', 'DROP TABLE', 'DROP SCHEMA') OR TG_TAG = 'ALTER TABLE' AND words ~* '[[:<:]]owner[[:>:]]')
         AND TG_EVENT = 'ddl_command_end'

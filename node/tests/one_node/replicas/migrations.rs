@@ -143,6 +143,27 @@ async fn owners_follow_a_reassignment_among_concurrent_transactions() -> Result<
     Ok(())
 }
 
+/// The event triggers watch a role's oldest object and the one that was changed last.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reassignment_right_after_a_drop_is_followed() -> Result<()> {
+    let roles = "CREATE ROLE leaver SUPERUSER; CREATE ROLE heir";
+    let pair = Pair::of(
+        &format!("{roles}; CREATE TABLE done (id int PRIMARY KEY)"),
+        "",
+    )
+    .await?;
+    pair.replica.sql(roles).await?;
+    pair.follow("--whole-schema").await?;
+    for statements in [
+        "SET ROLE leaver; CREATE VIEW oldest AS SELECT; CREATE VIEW kept AS SELECT; CREATE VIEW newest AS SELECT",
+        "DROP VIEW oldest, newest; REASSIGN OWNED BY leaver TO heir",
+    ] {
+        pair.harness.server.sql(statements).await?;
+    }
+    let owner = "SELECT viewowner FROM pg_views WHERE viewname = 'kept'";
+    pair.replica.until(owner, "heir").await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_multirange_type_follows_a_reassignment_on_each_major() -> Result<()> {
     let roles = "CREATE ROLE leaver; CREATE ROLE heir";
