@@ -205,6 +205,23 @@ async fn a_grant_succeeds_beside_a_transaction_that_drops_the_key_on_each_major(
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn statements_of_a_dropped_role_keep_their_outcome() -> Result<()> {
+    let Harness { server, .. } = &captured_with(
+        "CREATE ROLE app; CREATE SCHEMA closed; CREATE TABLE t (id int PRIMARY KEY)",
+        "",
+    )
+    .await?;
+    let session = server.session("postgres").await?;
+    session.sql("SET ROLE app").await?;
+    server.sql("DROP ROLE app").await?;
+    session.sql("DROP TABLE IF EXISTS absent").await?;
+    let denied = format!("{:?}", session.sql("CREATE TABLE closed.t ()").await);
+    assert!(denied.contains("permission denied"), "{denied}");
+    assert!(!server.log().contains("WARNING:"), "{}", server.log());
+    Ok(())
+}
+
 /// The rollback changes no catalog, so only the node's own retry can publish the table.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_is_published_again_after_the_grant_in_its_way_rolls_back() -> Result<()> {

@@ -304,6 +304,10 @@ BEGIN
         pg_catalog.set_config('pgcapture.caller_schema', pg_catalog.current_schema()::pg_catalog.text, true),
         pg_catalog.set_config('pgcapture.caller_schemas', pg_catalog.current_schemas(true)::pg_catalog.text, true),
         pg_catalog.set_config('pgcapture.caller_role', current_user::pg_catalog.text, true);
+EXCEPTION WHEN undefined_object THEN
+    -- Another session has dropped the current role. No role can have this name.
+    PERFORM pg_catalog.set_config('pgcapture.caller_role', 'pg_dropped', true),
+        pg_catalog.set_config('pgcapture.caller_schemas', '{}', true);
 END
 $function$;
 
