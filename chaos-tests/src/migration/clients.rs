@@ -35,8 +35,16 @@ impl Outcome {
     pub(super) fn matches(&self, other: &Self) -> bool {
         // When several rows are invalid, the error depends on their physical order, which a copy changes.
         let is_about_rows = |sqlstate: &str| matches!(sqlstate.get(..2), Some("22" | "23"));
+        // When several objects use a column, the error depends on the physical order of `pg_depend`.
+        let is_about_use =
+            |message: &str| message.starts_with("cannot alter type of a column used");
         match (self, other) {
             (Self::Succeeded(one), Self::Succeeded(other)) => one == other,
+            (Self::Failed { message: one, .. }, Self::Failed { message: other, .. })
+                if is_about_use(one) =>
+            {
+                is_about_use(other)
+            }
             (
                 Self::Failed { sqlstate: one, .. },
                 Self::Failed {

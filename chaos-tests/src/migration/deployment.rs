@@ -36,6 +36,11 @@ const INHERITABLE_KEYS: &str = "SELECT format('UPDATE pg_constraint SET connoinh
       WHERE conrelid = %L::regclass AND conname = %L', conrelid::regclass, conname) \
      FROM pg_constraint WHERE contype IN ('p', 'u', 'f') AND NOT connoinherit";
 
+/// Selects the statements that drop the defaults which a restore lets a table inherit from its grandparent.
+const DROPPED_DEFAULTS: &str = "SELECT format('ALTER TABLE ONLY %s ALTER %I DROP DEFAULT', attrelid::regclass, attname) \
+     FROM pg_attribute JOIN pg_class ON oid = attrelid WHERE relkind = 'r' AND relpersistence <> 't' \
+      AND NOT relispartition AND attinhcount > 0 AND NOT (atthasdef OR attisdropped) AND attidentity = ''";
+
 /// Initial delay before retrying a rejected switchover. A switchover is aborted if the node
 /// publishes a table concurrently.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -80,10 +85,10 @@ impl Major {
         Ok(())
     }
 
-    async fn copy_key_details(&self) -> Result<()> {
+    async fn copy_lost_details(&self) -> Result<()> {
         let captured = self.captured.session(DATABASE).await?;
         let control = self.control.session(DATABASE).await?;
-        for query in [KEY_NAMES, INHERITABLE_KEYS] {
+        for query in [KEY_NAMES, INHERITABLE_KEYS, DROPPED_DEFAULTS] {
             for statement in captured.sql(query).await?.into_iter().flatten().flatten() {
                 control.sql(&statement).await?;
             }
@@ -194,7 +199,7 @@ impl Deployment {
                 // only the newer version records.
                 let control = Dump::take(&self.new.control, &self.new.captured, DATABASE).await?;
                 control.restore(&self.new.control, DATABASE).await?;
-                self.new.copy_key_details().await?;
+                self.new.copy_lost_details().await?;
                 (self.captured, self.control) = self.new.connect().await?;
                 Ok(())
             }
