@@ -15,6 +15,7 @@ mod code_entries;
 mod column_order;
 mod error;
 mod guarded;
+mod inherited_defaults;
 mod preflight;
 mod programs;
 mod refresh;

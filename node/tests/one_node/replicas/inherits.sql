@@ -24,3 +24,8 @@ ALTER TABLE remote_base ADD late int;
 
 INSERT INTO "the ""child""" (id, own, late) VALUES (1, 'own', 'first');
 INSERT INTO adopted VALUES (7, 1, 2);
+-- A plain restore gives the last table the default of the first.
+CREATE TABLE with_default (id int PRIMARY KEY, n int DEFAULT 1);
+CREATE TABLE without_default (PRIMARY KEY (id)) INHERITS (with_default);
+CREATE TABLE also_without_default (PRIMARY KEY (id)) INHERITS (without_default);
+ALTER TABLE without_default ALTER n DROP DEFAULT;
