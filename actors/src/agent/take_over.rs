@@ -108,8 +108,8 @@ pub(super) struct TakeOver<'a> {
     pub(super) tail: Tail,
     /// The last attested position. `None` if the source has never used `Durability::Slot`.
     pub(super) attested: Option<Origin>,
-    /// The committed reasons for which consumers may be behind the slot, and any gap that awaits a
-    /// decision.
+    /// The cluster state that explains why the slot may have passed a consumer, such as a rewind or
+    /// a forced advance. Also holds any gap that has not been accepted.
     pub(super) slot_context: SlotContext,
     /// The OID of the publication that the source was last captured with, if known.
     pub(super) publication: Option<u32>,

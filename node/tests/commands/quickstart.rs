@@ -20,7 +20,7 @@ use crate::{address, entries};
 /// Allows for a clean release build on two shared cores.
 const BUILD_MAX: Duration = Duration::from_secs(1_200);
 
-/// Time from the end of the build until changes appear, as promised in the README.
+/// Limit for the time from the end of the build until changes appear.
 const VISIBLE_MAX: Duration = Duration::from_secs(60);
 
 /// Number of changes that must arrive to show that the stream works.

@@ -212,8 +212,9 @@ fn keeps_values(before: &Column, after: &Column) -> bool {
         || (is_string(before) && is_string(after) && limit(before) <= limit(after))
 }
 
-/// Plans for a schema from the catalog that has the stored names and types. The catalog may be
-/// newer than the rows, so it changes no name, number or value. It can only widen a decimal.
+/// Plans the changes to a storage table for a schema from the source's catalog whose column names
+/// and types match `stored`. The catalog may be newer than the rows, so the plan renames and
+/// renumbers no column. It may widen a decimal column, convert one to text, or request a resync.
 fn note_details(stored: &Layout, table: &Table, context: &Context<'_>) -> Plan {
     let mut layout = stored.clone();
     let before = stored.noted.clone().unwrap_or_else(|| stored.details());

@@ -35,7 +35,7 @@ impl Spilled {
         self.0.iter().map(|it| it.bytes.end - it.bytes.start).sum()
     }
 
-    /// Returns the range of the file that covers the extents of the next run.
+    /// Returns the file range with this transaction's changes in the next run (one spilled buffer).
     pub(super) fn next_range(&self) -> Option<Range<u64>> {
         let first = self.0.front()?;
         let last = self.0.iter().take_while(|it| it.run == first.run).last()?;
