@@ -183,7 +183,7 @@ impl Sources {
             guard: agent.wal_guard.with_defaults(),
             running: JobTable::default(),
             idle_wal: IdleWal::new(),
-            warning_codes: Mutex::new(status::WARNINGS.into()),
+            warning_codes: Mutex::default(),
             diagnostics: Mutex::default(),
             used_epochs: Mutex::new(used),
             report: watch::Sender::default(),

@@ -27,7 +27,7 @@ const STATES: [&str; 8] = [
 ];
 
 /// The warnings whose gauges exist from the start. Any other warning gets its gauge when it first occurs.
-pub(super) const WARNINGS: [&str; 13] = [
+const WARNINGS: [&str; 13] = [
     codes::source::READER_DIFFERS.code,
     codes::log::DISK_LOW.code,
     codes::source::IDENTITY_MISSING.code,
@@ -255,6 +255,7 @@ impl Sources {
             .warning_codes
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
+        codes.extend(WARNINGS);
         codes.extend(active.iter().map(|warning| warning.code));
         for &code in codes.iter() {
             let is_active = active.iter().any(|warning| warning.code == code);
