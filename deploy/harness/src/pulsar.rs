@@ -66,6 +66,10 @@ const PROXY: &str = "org.apache.pulsar.proxy.server.ProxyServiceStarter --config
 const PERF: &str = "org.apache.pulsar.testclient.PulsarPerfTestTool /dev/null produce --rate 100000000 \
                     --compression ZSTD --batch-max-messages 1000 --batch-time-window 10 --max-outstanding 16000";
 
+/// By default, these timers wake an idle broker every 5 and 10 ms. Benchmarks keep the defaults.
+const SLOW_TIMERS: &str =
+    "metadataStoreBatchingEnabled=false\nmanagedLedgerCacheEvictionIntervalMs=500\n";
+
 // Lower limits save little memory and make the processes crash under load.
 const ZOOKEEPER_MEMORY: Memory = Memory::of(64, 32);
 const BOOKIE_MEMORY: Memory = Memory::of(96, 128);
@@ -274,6 +278,9 @@ impl PulsarSetup {
                 .context("create a symlink to the ledgers directory")?;
         }
         let (mut more, mut proxy_more) = (String::new(), String::new());
+        if !self.is_optimized {
+            more += SLOW_TIMERS;
+        }
         if self.has_tokens {
             more += &pulsar.secret.settings(folder)?;
             proxy_more += &pulsar.secret.proxy_settings();
