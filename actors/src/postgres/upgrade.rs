@@ -14,6 +14,7 @@ mod publication;
 
 pub use self::{
     database::{Database, FailedRefresh},
+    extensions::GrantedRoutines,
     globals::{Globals, GlobalsScript},
     keyless::FormerIdentity,
     pgbouncer::PgBouncer,

@@ -13,18 +13,26 @@ const ROUTINES: &str = "WITH routines AS (SELECT extname, proacl IS DISTINCT FRO
      FROM pg_proc p JOIN pg_depend ON (classid, objid, deptype) = (p.tableoid, p.oid, 'e') \
      JOIN pg_extension e ON e.oid = refobjid LEFT JOIN pg_init_privs ON (classoid, objoid) = (p.tableoid, p.oid))";
 
+/// The result of [`Database::check_granted_routines`].
+#[derive(Debug, Default)]
+pub struct GrantedRoutines {
+    pub missing: Vec<String>,
+    /// The extensions that could not be installed, each with the server's error.
+    pub unchecked: Vec<(String, PgError)>,
+}
+
 impl Database {
-    /// Returns the routines of extensions that have their own privileges in `source` and would not
+    /// Finds the routines of extensions that have their own privileges in `source` and would not
     /// exist here. Each such extension is installed in a transaction that is rolled back.
-    pub async fn missing_granted_routines(
+    pub async fn check_granted_routines(
         &mut self,
         source: &mut Self,
-    ) -> Result<Vec<String>, PgError> {
+    ) -> Result<GrantedRoutines, PgError> {
         let extensions =
             format!("{ROUTINES} SELECT DISTINCT extname FROM routines WHERE is_granted ORDER BY 1");
         let all = format!("{ROUTINES} SELECT name FROM routines WHERE extname = $1");
         let granted = format!("{all} AND is_granted ORDER BY 1");
-        let mut missing = Vec::new();
+        let mut routines = GrantedRoutines::default();
         for extension in source.column(&extensions, &[]).await? {
             let install = format!(
                 "BEGIN; CREATE SCHEMA pgcapture_trial; SET LOCAL search_path = pgcapture_trial, pg_temp; \
@@ -37,13 +45,16 @@ impl Database {
             };
             self.connection.batch_execute("ROLLBACK").await?;
             let offered = match offered {
-                // The initial copy reports an extension that cannot be installed.
-                Err(PgError::Server(_)) => continue,
+                Err(error @ PgError::Server(_)) => {
+                    routines.unchecked.push((extension, error));
+                    continue;
+                }
                 offered => offered?,
             };
             let wanted = source.column(&granted, &[&extension]).await?;
-            missing.extend(wanted.into_iter().filter(|it| !offered.contains(it)));
+            let missing = wanted.into_iter().filter(|it| !offered.contains(it));
+            routines.missing.extend(missing);
         }
-        Ok(missing)
+        Ok(routines)
     }
 }

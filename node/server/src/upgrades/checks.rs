@@ -299,11 +299,20 @@ async fn check_extension_grants(
     from: &mut Database,
     to: &mut Database,
 ) -> Result<(), SourceError> {
-    let routines = to.missing_granted_routines(from).await?;
-    if !routines.is_empty() {
+    let routines = to.check_granted_routines(from).await?;
+    for (extension, error) in routines.unchecked {
+        let text = format!(
+            "cannot check the privileges on the routines of {extension}, because its trial installation failed: {error}"
+        );
+        let next =
+            "in the new database, run CREATE EXTENSION with the source's SCHEMA, and plan again";
+        let check = Check::with_code(CheckSeverity::Warning, &codes::MISSING, text);
+        plan.checks.push(check.next(next));
+    }
+    if !routines.missing.is_empty() {
         let text = format!(
             "privileges cannot be copied, because the new version of their extension lacks these routines: {}",
-            listed(&routines)
+            listed(&routines.missing)
         );
         let next = "in the new database, run CREATE EXTENSION with the source's SCHEMA and VERSION, and update the \
                     extension after the upgrade; or revoke the privileges in the source until then";

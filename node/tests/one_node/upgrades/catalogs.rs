@@ -51,6 +51,11 @@ async fn a_grant_on_a_routine_that_the_new_extension_lacks_fails_the_plan() -> R
     let finding = "lacks these routines: pg_stat_statements_reset() of pg_stat_statements";
     assert!(plan.stdout.contains(finding), "{plan:?}");
 
+    new.sql("CREATE SCHEMA pgcapture_trial").await?;
+    node.run("upgrade plan shop --to $NEW # trial installation failed … already exists")
+        .await?;
+    new.sql("DROP SCHEMA pgcapture_trial").await?;
+
     new.sql(extension).await?;
     node.run("upgrade start shop --to $NEW\nupgrade cutover shop --max-downtime 60s")
         .await?;
