@@ -186,11 +186,9 @@ impl Writer<'_> {
         let mut tried = Vec::new();
         let replayed = loop {
             let error = match self.try_ddl(&attempt).await? {
-                // The role that is retired on the source is the one that runs this applier.
                 Ok(replayed)
-                    if tag == "DROP OWNED"
-                        && !tried.contains(&Fallback::DropByName)
-                        && replayed.dropped.iter().any(DroppedObject::is_ours) =>
+                    if replayed.dropped.iter().any(DroppedObject::is_ours)
+                        && circumstances.retires_login(statement.sql, &tried) =>
                 {
                     self.undo().await?;
                     tried.push(Fallback::DropByName);

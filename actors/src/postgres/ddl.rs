@@ -58,7 +58,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 6;
+const VERSION: u32 = 7;
 
 /// The script that removes DDL capture, in one transaction.
 pub const REMOVE: &str = include_str!("ddl/remove.sql");

@@ -250,6 +250,12 @@ async fn drop_owned_succeeds_while_the_node_changes_the_grants_of_the_role() -> 
     maintenance
         .sql("BEGIN; SELECT pgcapture.maintain('pgcapture_shop', false)")
         .await?;
+    // Without the session's lock_timeout, the wait for the node would take 10 seconds.
+    let impatient = server.session("postgres").await?;
+    impatient
+        .sql("SET lock_timeout = 1; SET statement_timeout = '9s'")
+        .await?;
+    impatient.sql("GRANT INSERT ON t TO app").await?;
     tokio::try_join!(
         server.sql("DROP OWNED BY app; DROP ROLE app"),
         commit_once_awaited(server, &maintenance)
@@ -475,9 +481,14 @@ async fn the_identity_of_a_partitioned_table_locks_no_partition() -> Result<()> 
         .sql("BEGIN; LOCK part IN ACCESS SHARE MODE NOWAIT; COMMIT")
         .await?;
     open.sql("DELETE FROM p; COMMIT").await?;
+    let loses_key = "CREATE TABLE q (id int PRIMARY KEY) PARTITION BY LIST (id); \
+         ALTER TABLE q REPLICA IDENTITY NOTHING; ALTER TABLE q DROP CONSTRAINT q_pkey";
+    server.sql(loses_key).await?;
     node.run("source rm shop --yes").await?;
-    let identity = "SELECT relreplident FROM pg_class WHERE relname = 'p'";
-    assert_eq!(server.value(identity).await?, "n");
+    for table in ["p", "q"] {
+        let identity = format!("SELECT relreplident FROM pg_class WHERE relname = '{table}'");
+        assert_eq!(server.value(&identity).await?, "n", "{table}");
+    }
     Ok(())
 }
 

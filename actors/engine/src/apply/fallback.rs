@@ -110,6 +110,14 @@ impl FallbackContext<'_> {
             .map(|(fallback, _)| fallback)
     }
 
+    /// Returns whether [`Fallback::DropByName`] must replace a statement that has dropped the applier's
+    /// own objects, as happens when the source retires a role with the name of the applier's login.
+    /// With several roles the statement is a conflict, because the others would keep their privileges.
+    #[must_use]
+    pub fn retires_login(&self, sql: &str, tried: &[Fallback]) -> bool {
+        self.tag == "DROP OWNED" && !sql.contains(',') && !tried.contains(&Fallback::DropByName)
+    }
+
     /// Returns whether the statement can be skipped without the replica diverging from the source.
     #[must_use]
     pub fn is_optional(&self) -> bool {
@@ -166,6 +174,17 @@ mod tests {
             ..create
         };
         assert_eq!(all(create, "42501"), [TransferOwnership, AsSuperuser]);
+    }
+
+    #[test]
+    fn only_the_appliers_login_may_keep_its_privileges() {
+        let drop = FallbackContext {
+            tag: "DROP OWNED",
+            ..FallbackContext::default()
+        };
+        assert!(drop.retires_login("DROP OWNED BY a", &[]));
+        assert!(!drop.retires_login("DROP OWNED BY a", &[DropByName]));
+        assert!(!drop.retires_login("DROP OWNED BY a, b", &[]));
     }
 
     #[test]

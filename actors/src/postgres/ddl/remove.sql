@@ -26,7 +26,7 @@ BEGIN
             'may_have_truncated', 'move_table', 'move_tables', 'next_statement', 'not_null_correction',
             'not_null_preparation', 'note_caller', 'note_files', 'only_casts', 'owns_object', 'plain_parts',
             'publish_later', 'publish_new_table', 'publish_table', 'readers', 'record_ddl', 'recorded_count',
-            'remember_owners', 'replay_adjustments', 'replica_block', 'report_conversion', 'report_failure',
+            'remember_identity', 'remember_owners', 'replay_adjustments', 'replica_block', 'report_conversion', 'report_failure',
             'report_made', 'report_stale', 'republish_table', 'resume_table', 'revoked_tables', 'run_own',
             'running_statement', 'runs_script', 'set_patterns', 'spares', 'statement_of_function', 'suspend_table',
             'table_schemas', 'take_over', 'tell_of_altered_table', 'tell_of_table', 'touched_objects',

@@ -265,6 +265,17 @@ BEGIN
 END
 $function$;
 
+-- Stores the replica identity that FULL has replaced, unless it was our own DEFAULT in place of the application's NOTHING.
+CREATE OR REPLACE FUNCTION pgcapture.remember_identity(id oid, setting text)
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    IF setting <> 'd' OR NOT EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'identity' AND relation = id AND value = 'n') THEN
+        PERFORM pgcapture.forget_table('identity', id);
+        INSERT INTO pgcapture.ddl_state (kind, relation, value) VALUES ('identity', id, setting);
+    END IF;
+END
+$function$;
+
 -- Keeps UPDATE and DELETE working on a published table that has lost its key: the table has REPLICA IDENTITY FULL until
 -- it has a key again. State of kind `identity` holds the setting that it had. Call it for parents before partitions.
 CREATE OR REPLACE FUNCTION pgcapture.keep_writable(id oid)
@@ -320,8 +331,7 @@ BEGIN
     ELSIF found_table.setting = 'f' THEN
         RETURN;
     ELSIF pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', id::regclass), true) THEN
-        PERFORM pgcapture.forget_table('identity', id);
-        INSERT INTO pgcapture.ddl_state (kind, relation, value) VALUES ('identity', id, found_table.setting);
+        PERFORM pgcapture.remember_identity(id, found_table.setting);
         RAISE NOTICE 'pgcapture has given % REPLICA IDENTITY FULL, because it is captured and has no key', id::regclass;
     ELSE
         PERFORM pgcapture.suspend_table(id);
@@ -364,8 +374,7 @@ BEGIN
         IF NOT pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', keyless.relid::regclass), true) THEN
             RETURN;
         END IF;
-        PERFORM pgcapture.forget_table('identity', keyless.relid);
-        INSERT INTO pgcapture.ddl_state (kind, relation, value) VALUES ('identity', keyless.relid, keyless.setting);
+        PERFORM pgcapture.remember_identity(keyless.relid, keyless.setting);
     END LOOP;
     PERFORM pgcapture.forget_table('keyless', id);
     PERFORM pgcapture.republish_table(id);

@@ -90,10 +90,12 @@ EXCEPTION WHEN lock_not_available THEN
 END
 $function$;
 
--- The application's side of block_grants(). If the node does not finish, the statement runs without the lock.
-CREATE OR REPLACE FUNCTION pgcapture.await_node()
+-- The application's side of block_grants(). If the node does not finish within the session's lock_timeout, or 10 seconds
+-- at most, the statement runs without the lock.
+CREATE OR REPLACE FUNCTION pgcapture.await_node(session_timeout text)
 RETURNS void LANGUAGE plpgsql SET lock_timeout = '10s' AS $function$
 BEGIN
+    PERFORM set_config('lock_timeout', session_timeout, true) WHERE session_timeout::interval BETWEEN '1 ms' AND '10 s';
     LOCK TABLE pgcapture.ddl_patterns IN ROW SHARE MODE;
 EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
     NULL;
@@ -108,7 +110,7 @@ DECLARE
     horizon constant xid8 := pg_snapshot_xmax(pg_current_snapshot());
     altered record;
 BEGIN
-    PERFORM pgcapture.await_node();
+    PERFORM pgcapture.await_node(current_setting('lock_timeout'));
     FOR altered IN SELECT oid::regclass AS name, xmax AS writer FROM pg_class
         WHERE oid = ANY (CASE WHEN words ~* '^[[:space:]]*drop' THEN ARRAY(SELECT pgcapture.revoked_tables(words))
             ELSE ARRAY(SELECT pgcapture.granted_tables(words)) END)
