@@ -41,6 +41,7 @@ pub mod owner_notices;
 
 pub mod fallback;
 
+pub mod grants;
 pub mod renames;
 pub mod role_clause;
 

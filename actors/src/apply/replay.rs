@@ -11,6 +11,7 @@ use pgcapture_engine::{
         ddl::{Context, with_login, without_data, without_owners},
         effects::{DroppedObject, Effects, Object},
         fallback::{Fallback, FallbackContext, is_transient, is_undefined},
+        grants::without_grants,
         renames::Rename,
         role_clause::only_sets_role,
     },
@@ -284,7 +285,7 @@ impl Writer<'_> {
         let mut sql = sql.to_owned();
         if let Some(context) = context.as_mut().filter(|_| !self.options.has_owners) {
             self.transfer_ownership(Vec::new()).await?;
-            sql = without_owners(&sql);
+            sql = without_owners(&without_grants(&sql, false));
             *context = context.clone().without_role();
             context.role = Some(REPLAY_ROLE.to_owned());
         }
@@ -496,7 +497,7 @@ fn first_attempt(statement: &Statement<'_>, circumstances: &FallbackContext<'_>)
         sql.clone_from(exact);
     }
     if !circumstances.has_owners {
-        sql = without_owners(&sql);
+        sql = without_owners(&without_grants(&sql, circumstances.is_by_superuser));
         context = context.without_role();
         context.role = circumstances.has_stand_in.then(|| REPLAY_ROLE.to_owned());
     }

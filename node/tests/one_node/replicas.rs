@@ -5,6 +5,7 @@ mod bad_input;
 mod messages;
 mod migrations;
 mod pair;
+mod partial_schema;
 mod privileges;
 mod regression;
 mod repair;

@@ -510,3 +510,15 @@ async fn a_sessions_settings_do_not_disturb_the_triggers() -> Result<()> {
     assert!(!log.contains("WARNING:"), "{log}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn set_logged_publishes_a_table_that_is_older_than_the_source() -> Result<()> {
+    let tables =
+        "CREATE TABLE t (id int PRIMARY KEY); CREATE UNLOGGED TABLE older (id int PRIMARY KEY)";
+    let Harness { server, node, .. } = &captured_with(tables, "").await?;
+    node.run("source pause shop").await?;
+    server.sql("ALTER TABLE older SET LOGGED").await?;
+    let published = "SELECT count(*) FROM pg_publication_tables WHERE tablename = 'older'";
+    assert_eq!(server.value(published).await?, "1");
+    Ok(())
+}

@@ -257,7 +257,7 @@ fn in_transaction(statement: &str) -> String {
 }
 
 /// Returns the first `count` words in upper case.
-fn words(statement: &str, count: usize) -> Vec<String> {
+pub(super) fn words(statement: &str, count: usize) -> Vec<String> {
     let words = Tokens(statement).filter(|token| token.kind == Kind::Word);
     words
         .take(count)

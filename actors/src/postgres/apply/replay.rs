@@ -11,7 +11,12 @@ use pgcapture_engine::apply::{
 use serde_json::json;
 
 use super::Session;
-use crate::postgres::{PgError, Row, ddl::FACTS, guard, quote_ident, quote_literal};
+use crate::postgres::{
+    PgError, Row,
+    ddl::FACTS,
+    guard::{self, replay_role::CLOSE_DEFINERS},
+    quote_ident, quote_literal,
+};
 
 /// The wrapper function that runs a statement. It applies only the settings that the event triggers
 /// record. It fires deferred triggers itself, because at commit they would run with the applier's
@@ -152,6 +157,9 @@ impl Session {
         self.set_up().await?;
         if context.is_some() {
             self.clean_up(&temporary).await?;
+        }
+        if !self.has_owners {
+            self.connection.batch_execute(CLOSE_DEFINERS).await?;
         }
         self.deallocate_prepared().await?;
         self.run_all(&muting.restore()).await?;

@@ -231,11 +231,11 @@ impl Plan {
             let schema: String = row.get("published_schema")?;
             let name: String = row.get("published_name")?;
             if wanted.is_empty() || wanted.iter().any(|it| it.matches(&schema, &name)) {
-                let heap = table(&row)?;
-                // Include the published relation too: a partitioned table without partitions has no
-                // heap but is still needed.
-                roots.extend([heap.oid, row.get("published_oid")?]);
-                self.tables.push(heap);
+                // A partitioned table is needed even if it has no partitions.
+                roots.push(row.get("oid")?);
+                if row.get("is_heap")? {
+                    self.tables.push(table(&row)?);
+                }
             }
         }
         Ok(roots)
@@ -276,8 +276,8 @@ impl Plan {
     }
 }
 
-/// Lists the heaps, each with the relation that publication `$1` names: the heap itself or a
-/// partitioned ancestor.
+/// Lists the heaps and the partitioned tables, each with the relation that publication `$1` names:
+/// the table itself or a partitioned ancestor.
 ///
 /// `pg_partition_tree` is avoided because it locks the partitions and could deadlock with the
 /// application's DDL.
@@ -290,9 +290,11 @@ fn heaps_sql(version: u32) -> String {
     let published = publication_tables(version, "$1::name");
     format!(
         "SELECT hn.nspname AS schema, h.relname AS name, h.oid, \
-         p.schemaname AS published_schema, p.tablename AS published_name, l.oid AS published_oid, \
-         coalesce(pg_relation_size(h.oid), 0) / current_setting('block_size')::int AS pages, \
-         coalesce(pg_table_size(h.oid), 0) AS bytes, coalesce(c.columns, '') AS columns, \
+         p.schemaname AS published_schema, p.tablename AS published_name, h.relkind = 'r' AS is_heap, \
+         coalesce(CASE h.relkind WHEN 'r' THEN pg_relation_size(h.oid) END, 0) \
+           / current_setting('block_size')::int AS pages, \
+         coalesce(CASE h.relkind WHEN 'r' THEN pg_table_size(h.oid) END, 0) AS bytes, \
+         coalesce(c.columns, '') AS columns, \
          c.is_text IS TRUE AS is_text, {filter} AS row_filter, coalesce(c.numbers::text, '') AS attnums \
          FROM {published} p \
          JOIN pg_namespace ln ON ln.nspname = p.schemaname \
@@ -300,7 +302,7 @@ fn heaps_sql(version: u32) -> String {
          CROSS JOIN LATERAL (WITH RECURSIVE below (oid) AS (SELECT l.oid \
            UNION ALL SELECT inhrelid FROM below JOIN pg_inherits ON inhparent = below.oid WHERE l.relkind = 'p') \
            TABLE below) heap \
-         JOIN pg_class h ON h.oid = heap.oid AND h.relkind = 'r' \
+         JOIN pg_class h ON h.oid = heap.oid AND h.relkind IN ('r', 'p') \
          JOIN pg_namespace hn ON hn.oid = h.relnamespace \
          CROSS JOIN LATERAL (\
            SELECT string_agg('\"' || replace(a.attname, '\"', '\"\"') || '\"', ', ' ORDER BY a.attnum) AS columns, \

@@ -25,7 +25,10 @@ use crate::postgres::{
         readers::grant_to_owner_sql,
     },
     ddl::NOT_NULL_NAMES,
-    guard::{self, replay_role::transfer_ownership_sql},
+    guard::{
+        self,
+        replay_role::{CLOSE_DEFINERS, transfer_ownership_sql},
+    },
     quote_literal,
 };
 
@@ -197,7 +200,7 @@ impl Target {
             "{SETTINGS}BEGIN;\n{schemas}{sql}\n; {}; INSERT INTO pgcapture.copies \
              SELECT {}, coalesce(array_agg(classid), '{{}}'), coalesce(array_agg(objid), '{{}}'), \
              {}, sha256(convert_to({}, 'UTF8')), {}, '{at}', '{{{}}}', '{{{}}}' \
-             FROM ({}) made; COMMIT",
+             FROM ({}) made; {}; COMMIT",
             empty_sql(plan),
             quote_literal(id),
             plan.is_whole,
@@ -206,6 +209,7 @@ impl Target {
             each(|table| table.size.pages.to_string(), ","),
             each(|table| table.size.bytes.to_string(), ","),
             created_objects_sql(plan.is_whole),
+            if plan.is_whole { "" } else { CLOSE_DEFINERS },
         );
         self.run(&sql)
             .await

@@ -240,6 +240,15 @@ BEGIN
 END
 $function$;
 
+-- Gives a replica's session the values that the SET … FROM CURRENT clauses of a routine have read.
+CREATE OR REPLACE FUNCTION pgcapture.settings_preparation(words text)
+RETURNS text LANGUAGE sql AS $function$
+    SELECT string_agg(format('SELECT pg_catalog.set_config(%L, %L, true)', option_name, option_value), '; ')
+    FROM pg_event_trigger_ddl_commands() JOIN pg_proc p ON p.tableoid = classid AND p.oid = objid, pg_options_to_table(proconfig)
+    WHERE position(' ' || lower(option_name) || ' from current'
+        IN regexp_replace(lower(replace(words, '"', '')), '[[:space:]]+', ' ', 'g')) > 0
+$function$;
+
 -- In ddl_command_end of CREATE TABLE, ALTER TABLE or CREATE INDEX: returns the preparations and corrections that the
 -- statement needs. `earlier` is a correction that comes first.
 CREATE OR REPLACE FUNCTION pgcapture.replay_adjustments(tag text, words text, earlier text)

@@ -519,6 +519,8 @@ BEGIN
         END IF;
         IF TG_TAG = 'CREATE INDEX' THEN
             effects := effects || jsonb_build_object('exact', pgcapture.exact_index(found.statement));
+        ELSIF found.words ~* '[[:<:]]from[[:space:]]+current[[:>:]]' AND TG_TAG ~ ' (FUNCTION|PROCEDURE|ROUTINE)$' THEN
+            effects := effects || jsonb_build_object('preparations', pgcapture.settings_preparation(found.words));
         END IF;
         PERFORM pgcapture.remember_owners(false);
     ELSIF TG_TAG IN ('GRANT', 'REVOKE') THEN

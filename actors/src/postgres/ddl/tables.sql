@@ -441,13 +441,22 @@ CREATE OR REPLACE FUNCTION pgcapture.report_conversion(id oid, tag text, words t
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     former constant jsonb := nullif(current_setting('pgcapture.column_types', true), '');
+    present constant jsonb := pgcapture.column_types(id);
+    may_change constant boolean := tag <> 'ALTER TABLE' OR words ~* '[[:<:]]using[[:>:]]' OR (present @> former) IS NOT TRUE;
 BEGIN
     -- Types such as regclass hold OIDs, which differ on a replica.
     IF NOT pgcapture.only_casts(words) OR EXISTS (SELECT FROM jsonb_each_text(former)
         JOIN pg_type ON oid::text = split_part(value, ' ', 1) WHERE oid < 16384 AND typname ~ '^_?reg')
+        -- Casts of money depend on lc_monetary, and those to timetz on today's date.
+        OR EXISTS (SELECT FROM jsonb_each_text(former) was JOIN jsonb_each_text(present) becomes USING (key)
+            JOIN pg_type ON oid::text IN (split_part(was.value, ' ', 1), split_part(becomes.value, ' ', 1))
+            WHERE was.value <> becomes.value AND oid < 16384 AND typname ~ '^_?(money|timetz)$')
+        -- PostgreSQL does not report which casts the statement has used, and that of a user can return anything.
+        OR may_change AND EXISTS (SELECT FROM pg_cast c JOIN pg_proc p ON p.oid = castfunc WHERE c.oid >= 16384
+            AND (provolatile <> 'i' OR NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')))
     THEN
         PERFORM pgcapture.report_stale(id, ''::text);
-    ELSIF tag <> 'ALTER TABLE' OR words ~* '[[:<:]]using[[:>:]]' OR (pgcapture.column_types(id) @> former) IS NOT TRUE THEN
+    ELSIF may_change THEN
         PERFORM pgcapture.tell_of_table('table_stale', id, ''::text)
         WHERE NOT EXISTS (SELECT FROM pg_class WHERE oid = id AND relpersistence <> 'p');
     END IF;
@@ -594,8 +603,8 @@ BEGIN
         FROM pg_publication p WHERE oid IN (SELECT publication FROM pgcapture.ddl_patterns)
         AND oid IN (SELECT prpubid FROM pg_publication_rel WHERE prrelid = ANY (pgcapture.with_ancestors(id)));
     END IF;
-    -- An older table that had a key before, and is not published, has been left out on purpose.
-    IF detached IS NULL AND (pgcapture.is_new_table(id) OR words ~* '[[:<:]]primary[[:space:]]+key[[:>:]]'
+    -- An older table that was logged and had a key before, and is not published, has been left out on purpose.
+    IF detached IS NULL AND (pgcapture.is_new_table(id) OR words ~* '[[:<:]](primary[[:space:]]+key|set[[:space:]]+logged)[[:>:]]'
         OR sets_identity AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = id AND indisprimary AND indimmediate))
     THEN
         PERFORM pgcapture.publish_table(id);

@@ -7,6 +7,17 @@ use crate::postgres::{Connection, Parameter, PgError, ddl::OWNED};
 /// replica. It cannot log in.
 pub const REPLAY_ROLE: &str = "pgcapture_replay";
 
+/// Takes `EXECUTE` from `PUBLIC` on the `SECURITY DEFINER` routines that this transaction has written.
+/// Without the source's owners, they run as the owner of all tables.
+pub(in crate::postgres) const CLOSE_DEFINERS: &str = "DO $close$ DECLARE routine regprocedure; BEGIN \
+     FOR routine IN SELECT p.oid FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace \
+      WHERE p.oid >= 16384 AND prosecdef AND nspname !~ '^(pg_|pgcapture$)' \
+      AND pg_get_userbyid(proowner) IN (current_user, 'pgcapture_replay') AND pg_has_role(proowner, 'USAGE') \
+      AND age(pg_current_xact_id()::xid)::bigint - age(p.xmin) BETWEEN 0 AND 10000000 \
+      AND has_function_privilege('public', p.oid, 'EXECUTE') \
+      AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = p.tableoid AND objid = p.oid AND deptype = 'e') \
+     LOOP EXECUTE format('REVOKE EXECUTE ON ROUTINE %s FROM PUBLIC', routine); END LOOP; END $close$";
+
 /// Follows `pg_depend` from the objects in `roots` to all their dependencies. Skips triggers, rules
 /// and policies, because they may be the replica's own.
 const NEEDED: &str = "needed (classid, objid) AS (TABLE roots \

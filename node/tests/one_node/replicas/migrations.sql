@@ -184,3 +184,19 @@ INSERT INTO oid_cast VALUES (1);
 ALTER TABLE oid_cast ADD v regclass DEFAULT 'system_cast';
 ALTER TABLE system_cast ALTER v TYPE bigint USING xmin::text::bigint;
 ALTER TABLE oid_cast ALTER v DROP DEFAULT, ALTER v TYPE bigint;
+-- ====
+-- Settings of the session that become part of a routine.
+SET work_mem = '77MB';
+SET app.mode = 'a=b';
+SET row_security = off;
+CREATE FUNCTION tuned() RETURNS int SET work_mem FROM CURRENT SET "app"."mode" FROM CURRENT RETURN 1;
+ALTER FUNCTION tuned SET row_security FROM CURRENT;
+-- ====
+-- A cast that the application has defined.
+CREATE TYPE token AS ENUM ('a');
+CREATE FUNCTION draw(token) RETURNS uuid RETURN gen_random_uuid();
+CREATE CAST (token AS uuid) WITH FUNCTION draw AS ASSIGNMENT;
+CREATE TABLE own_cast (id int PRIMARY KEY, v token);
+INSERT INTO own_cast VALUES (1, 'a');
+ALTER TABLE own_cast ALTER v TYPE uuid;
+DROP CAST (token AS uuid);
