@@ -1,4 +1,4 @@
-"""Observes a topic with one partition for `pgcapture bench sink`, as a read_committed consumer.
+"""Observes a topic for `pgcapture bench sink`, as a read_committed consumer.
 
 Usage: kafka_observer.py BROKER TOPIC COMMAND ARGUMENTS, where ARGUMENTS is a JSON object.
 Prints one line of JSON when it is connected, and one for each result of the command.
@@ -21,7 +21,7 @@ CHANGED_AT = re.compile(rb'"changed_at":"([^"]+)"')
 
 
 class Topic:
-    """The first partition of a topic."""
+    """All partitions of a topic."""
 
     def __init__(self, broker: str, name: str) -> None:
         self.name = name
@@ -37,41 +37,44 @@ class Topic:
                 "fetch.queue.backoff.ms": 1,
             }
         )
+        metadata = self.consumer.list_topics(name, STALL_S)
+        self.partition_count = len(metadata.topics[name].partitions)
 
-    def end(self) -> int:
-        """Returns the offset after the last committed record or transaction marker."""
-        partition = TopicPartition(self.name, 0)
-        return int(self.consumer.get_watermark_offsets(partition, STALL_S)[1])
+    def ends(self) -> list[int]:
+        """Returns the offsets after the last committed records or transaction markers."""
+        return [
+            self.consumer.get_watermark_offsets(TopicPartition(self.name, it), STALL_S)[1]
+            for it in range(self.partition_count)
+        ]
 
     def await_end(self, offset: int) -> None:
+        """Waits until the ends add up to `offset`."""
         seen, since = 0, time.monotonic()
-        while (end := self.end()) < offset:
+        while (end := sum(self.ends())) < offset:
             if end > seen:
                 seen, since = end, time.monotonic()
             if time.monotonic() - since > STALL_S:
                 raise TimeoutError(f"{self.name} ends at {end} instead of {offset}")
-            time.sleep(POLL_INTERVAL_S)
+            time.sleep(POLL_INTERVAL_S * self.partition_count)
 
-    def read(self, offset: int, follows: bool) -> Iterator[tuple[bytes, bytes]]:
-        """Yields keys and values from `offset` on."""
-        self.consumer.assign([TopicPartition(self.name, 0, offset)])
-        while message := self.next():
-            yield message
-        while follows:
-            if message := self.next():
-                yield message
-
-    def next(self) -> tuple[bytes, bytes] | None:
-        """Returns None each time the consumer reaches the end."""
-        message = self.consumer.poll(STALL_S)
-        if message is None:
-            raise TimeoutError(f"{self.name} got no record for {STALL_S} s")
-        error = message.error()
-        if error is None:
-            return message.key() or b"", message.value() or b""
-        if error.code() != KafkaError._PARTITION_EOF:
-            raise KafkaException(error)
-        return None
+    def read(
+        self, follows: bool, offsets: list[int] | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yields keys and values from each partition's offset on, or from the start."""
+        starts = enumerate(offsets or [0] * self.partition_count)
+        self.consumer.assign([TopicPartition(self.name, *start) for start in starts])
+        ended: set[int | None] = set()
+        while follows or len(ended) < self.partition_count:
+            message = self.consumer.poll(STALL_S)
+            if message is None:
+                raise TimeoutError(f"{self.name} got no record for {STALL_S} s")
+            error = message.error()
+            if error is None:
+                yield message.key() or b"", message.value() or b""
+            elif error.code() == KafkaError._PARTITION_EOF:
+                ended.add(message.partition())
+            else:
+                raise KafkaException(error)
 
 
 def respond(value: object) -> None:
@@ -83,8 +86,9 @@ def watch(topic: Topic, count: int, last_id: int) -> None:
     topic.await_end(1)
     respond(None)
     topic.await_end(count)
-    # Transaction markers have offsets too, so the last record can be further on.
-    for key, _ in topic.read(count - 1, follows=True):
+    # Transaction markers have offsets too. The last record is before a final marker, or still to come.
+    offsets = [max(end - 2, 0) for end in topic.ends()]
+    for key, _ in topic.read(follows=True, offsets=offsets):
         if b'"id":%d}' % last_id in key:
             break
     respond(None)
@@ -93,7 +97,7 @@ def watch(topic: Topic, count: int, last_id: int) -> None:
 def totals(topic: Topic) -> None:
     """Responds with the number of records, of distinct keys, and of uncompressed bytes."""
     keys, count, size = set(), 0, 0
-    for key, value in topic.read(0, follows=False):
+    for key, value in topic.read(follows=False):
         keys.add(hash(key))
         count += 1
         size += len(key) + len(value)
@@ -103,7 +107,7 @@ def totals(topic: Topic) -> None:
 def latency(topic: Topic, count: int, skipped: int) -> None:
     """Responds with the p50, p99 and maximum age of the rows on arrival, in milliseconds."""
     ages: list[float] = []
-    for _, value in topic.read(0, follows=True):
+    for _, value in topic.read(follows=True):
         now = time.time()
         found = CHANGED_AT.search(value, value.rfind(b'"after":'))
         if found is None:
@@ -119,7 +123,7 @@ COMMANDS: list[Callable[..., None]] = [watch, totals, latency]
 
 if __name__ == "__main__":
     observed = Topic(sys.argv[1], sys.argv[2])
-    respond(observed.end())
+    respond(observed.ends())
     {it.__name__: it for it in COMMANDS}[sys.argv[3]](
         observed, **json.loads(sys.argv[4])
     )

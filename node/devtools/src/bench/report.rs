@@ -334,6 +334,7 @@ fn describe_param(name: &str, value: &Value) -> Option<String> {
         "round_trip_ms" => format!("{number} ms round trip"),
         "instances" => format!("{number} servers"),
         "limit_mib" => format!("at most {number} MiB/s"),
+        "partitions" => format!("{number} partition(s)"),
         "peer_heap_mib" => format!("a heap of at most {number} MiB for the peer"),
         "from" => format!("from the {text}"),
         "with_raft_leader" if value.as_bool()? => "including the Raft leader".to_owned(),

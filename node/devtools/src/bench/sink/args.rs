@@ -50,6 +50,9 @@ pub(in crate::bench) struct SinkArgs {
     /// Without this option, kafka mode measures both and latency mode uses true.
     #[arg(long, value_name = "BOOL")]
     pub(super) debezium_schema: Option<bool>,
+    /// In kafka and latency mode, the number of partitions of each topic.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub(super) partitions: u16,
     /// The maximum heap of the Kafka Connect worker that runs Debezium.
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(128..))]
     pub(super) debezium_heap_mib: u32,

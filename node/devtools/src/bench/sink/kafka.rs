@@ -2,7 +2,7 @@
 //!
 //! Both read the same backlog from the WAL. Our timing starts before the paused source is resumed.
 //! Debezium's starts at its first record in Kafka, so it excludes the start of the connector. Both
-//! end when a `read_committed` consumer has the last record. Each topic has one partition.
+//! end when a `read_committed` consumer has the last record.
 
 use anyhow::ensure;
 use pgcapture_harness::targets::{kafka::Kafka, observer::Observer};
@@ -38,6 +38,7 @@ pub(super) async fn run(setup: Setup<'_>) -> anyhow::Result<Report> {
         )
         .param("written_rate", is_latency.then_some(args.rate))
         .param("seconds", is_latency.then_some(args.seconds))
+        .param("partitions", args.partitions)
         .param("peer_heap_mib", heap_mib);
     let mut report = setup.database.add_to_report(report, args.runs);
     let chosen = args.debezium_schema.or(is_latency.then_some(true));
@@ -89,12 +90,13 @@ impl Round<'_> {
     async fn run(&self, figures: &mut Figures) -> anyhow::Result<()> {
         self.setup.bench.step("starting a node");
         self.setup.database.prepare(Table::Narrow).await?;
+        let partitions = self.setup.args.partitions.into();
         self.kafka
-            .create_topic(&topic(&self.prefix), 1, &[])
+            .create_topic(&topic(&self.prefix), partitions, &[])
             .await?;
         if self.debezium.is_some() {
             let topic = topic(&self.peer_prefix);
-            self.kafka.create_topic(&topic, 1, &[]).await?;
+            self.kafka.create_topic(&topic, partitions, &[]).await?;
         }
         let to = Destination {
             url: self.kafka.url(&self.prefix),
