@@ -42,6 +42,7 @@ pub mod owner_notices;
 pub mod fallback;
 
 pub mod grants;
+pub mod partial_schema;
 pub mod renames;
 pub mod role_clause;
 

@@ -12,6 +12,7 @@ use pgcapture_engine::{
         effects::{DroppedObject, Effects, Object},
         fallback::{Fallback, FallbackContext, is_transient, is_undefined},
         grants::without_grants,
+        partial_schema::{adapt_alter_table, create_schemas_sql, may_omit, only_affects_hooks},
         renames::Rename,
         role_clause::only_sets_role,
     },
@@ -156,6 +157,7 @@ impl Writer<'_> {
                 || statement.effects.is_none() && tag.ends_with(" EXTENSION"),
             names_drops: statement.drops.is_some(),
             only_sets_role: only_sets_role(statement.sql),
+            is_unneeded: !self.options.has_owners && only_affects_hooks(tag, statement.sql),
             ..self.circumstances(tag)
         };
         self.begin_ddl().await?;
@@ -163,6 +165,10 @@ impl Writer<'_> {
             self.transfer_ownership(statement.relations()).await?;
         }
         let mut attempt = first_attempt(statement, &circumstances);
+        if let Some(effects) = self.effects_on_partial_schema(statement) {
+            let schemas = create_schemas_sql(tag, statement.sql, effects);
+            attempt.sql.insert_str(0, &schemas);
+        }
         let overlaps_change = |began| began <= self.defaults_changed_at.0;
         let effects = statement
             .effects
@@ -177,13 +183,31 @@ impl Writer<'_> {
         Ok((attempt, circumstances))
     }
 
+    /// Returns a statement's effects if the replica lacks the whole schema, unless a concurrent rename
+    /// may have outdated their names.
+    fn effects_on_partial_schema<'s>(&self, statement: &Statement<'s>) -> Option<&'s Effects> {
+        let effects = statement.effects.filter(|_| !self.options.has_owners)?;
+        let mut renames = self.renames.committed_since(PgTime(effects.began?));
+        renames.next().is_none().then_some(effects)
+    }
+
+    /// Returns whether the replica has none of the objects that the statement touched on the source,
+    /// and does not need them.
+    async fn lacks_objects(&mut self, statement: &Statement<'_>) -> Result<bool, Abort> {
+        let effects = self.effects_on_partial_schema(statement);
+        match effects.filter(|it| may_omit(statement.tag) && !it.objects.is_empty()) {
+            Some(effects) => Ok(!self.session.has_any(&effects.objects).await?),
+            None => Ok(false),
+        }
+    }
+
     async fn replay_with_fallbacks(
         &mut self,
         statement: &Statement<'_>,
         undone: &mut Vec<Rename>,
     ) -> Result<Vec<RowsWritten>, Abort> {
         let Statement { at, tag, .. } = *statement;
-        let (mut attempt, circumstances) = self.prepare_attempt(statement).await?;
+        let (mut attempt, mut circumstances) = self.prepare_attempt(statement).await?;
         let mut tried = Vec::new();
         let replayed = loop {
             let error = match self.try_ddl(&attempt).await? {
@@ -202,6 +226,7 @@ impl Writer<'_> {
             if is_undefined(&error.sqlstate) && self.undo_rename(statement, undone).await? {
                 continue;
             }
+            circumstances.is_unneeded |= self.lacks_objects(statement).await?;
             let Some(fallback) = circumstances.fallback(&error.sqlstate, &tried) else {
                 let what = format!("{tag}: {}", redacted(&error));
                 self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
@@ -240,6 +265,11 @@ impl Writer<'_> {
                 Fallback::Skip => return Ok(Vec::new()),
             }
         };
+        // The search path may have led to another object with the same name.
+        if self.lacks_objects(statement).await? {
+            self.undo().await?;
+            return Ok(Vec::new());
+        }
         self.has_stale |= attempt.empties_stale;
         self.renames.record(at, &attempt.sql, &attempt.context);
         self.check(statement, replayed, undone).await
@@ -498,6 +528,9 @@ fn first_attempt(statement: &Statement<'_>, circumstances: &FallbackContext<'_>)
     }
     if !circumstances.has_owners {
         sql = without_owners(&without_grants(&sql, circumstances.is_by_superuser));
+        if statement.tag == "ALTER TABLE" {
+            sql = adapt_alter_table(&sql);
+        }
         context = context.without_role();
         context.role = circumstances.has_stand_in.then(|| REPLAY_ROLE.to_owned());
     }

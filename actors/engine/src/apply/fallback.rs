@@ -38,7 +38,7 @@ pub enum Fallback {
     /// Create the materialized view without rows, because it reads another materialized view that
     /// only the source has refreshed.
     WithoutData,
-    /// Skip the statement, because this replica does not replicate privileges and comments.
+    /// Skip the statement, because this replica does not need its effect.
     Skip,
 }
 
@@ -60,6 +60,8 @@ pub struct FallbackContext<'a> {
     pub names_drops: bool,
     /// The result of [`only_sets_role`](super::role_clause::only_sets_role).
     pub only_sets_role: bool,
+    /// Whether the statement affects only objects that this replica does not need.
+    pub is_unneeded: bool,
 }
 
 /// Returns whether an error is transient, so that the same statement can be retried later.
@@ -102,7 +104,10 @@ impl FallbackContext<'_> {
                 Fallback::WithoutData,
                 sqlstate == NOT_POPULATED && self.tag == "CREATE MATERIALIZED VIEW",
             ),
-            (Fallback::Skip, self.is_optional()),
+            (
+                Fallback::Skip,
+                self.is_optional() || self.is_unneeded && is_undefined(sqlstate),
+            ),
         ];
         let mut possible = fallbacks.into_iter().filter(|(_, applies)| *applies);
         possible

@@ -19,8 +19,8 @@ use crate::postgres::{
 };
 
 /// The wrapper function that runs a statement. It applies only the settings that the event triggers
-/// record. It fires deferred triggers itself, because at commit they would run with the applier's
-/// privileges.
+/// record. A missing locale is tolerated, because few statements depend on it. The function fires
+/// deferred triggers itself, because at commit they would run with the applier's privileges.
 ///
 /// The function is replaced on every call, because its previous owner may have changed it. It is
 /// not dropped between calls, because the server never frees the compiled form of a dropped
@@ -29,7 +29,9 @@ const WRAPPER: &str = "CREATE OR REPLACE FUNCTION pg_temp.pgcapture_replay(state
      RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $wrapper$ BEGIN \
      PERFORM set_config(key, value, true) FROM jsonb_each_text(settings) WHERE key IN ('TimeZone', 'DateStyle', \
       'IntervalStyle', 'xmloption', 'standard_conforming_strings', 'default_table_access_method', 'array_nulls', \
-      'bytea_output', 'extra_float_digits', 'transform_null_equals', 'xmlbinary'); \
+      'bytea_output', 'extra_float_digits', 'transform_null_equals', 'xmlbinary', 'timezone_abbreviations'); \
+     BEGIN PERFORM set_config('lc_monetary', settings ->> 'lc_monetary', true) WHERE settings ? 'lc_monetary'; \
+     EXCEPTION WHEN invalid_parameter_value THEN NULL; END; \
      PERFORM set_config('search_path', path, true); \
      EXECUTE statement; SET CONSTRAINTS ALL IMMEDIATE; RETURN true; END $wrapper$";
 
@@ -256,18 +258,10 @@ impl Session {
     /// Returns the schema facts of each object, in input order. The list is empty for an object
     /// that does not exist.
     pub async fn facts(&mut self, objects: &[Object]) -> Result<Vec<Vec<String>>, PgError> {
-        let names = objects.iter().enumerate();
-        let names = names
-            .map(|(n, it)| json!({"n": n, "kind": it.kind, "schema": it.schema, "name": it.name}));
-        let names = quote_literal(&serde_json::Value::from_iter(names).to_string());
+        let subjects = subjects_sql(objects);
         let sql = format!(
-            "SAVEPOINT facts; {FACT_SETTINGS}; WITH subject AS (SELECT n, kind, id, true AS has_clock \
-             FROM jsonb_to_recordset({names}) o (n int, kind text, schema name, name name) \
-             JOIN pg_namespace s ON nspname = schema, LATERAL (\
-              SELECT oid FROM pg_class WHERE kind = 'relation' AND relname = name AND relnamespace = s.oid \
-              UNION ALL SELECT oid FROM pg_type WHERE kind = 'type' AND typname = name AND typnamespace = s.oid \
-              UNION ALL SELECT oid FROM pg_proc WHERE kind = 'routine' AND proname = name AND pronamespace = s.oid\
-             ) found (id)) SELECT n, fact FROM (\n{FACTS}\n) facts; ROLLBACK TO facts; RELEASE facts"
+            "SAVEPOINT facts; {FACT_SETTINGS}; WITH subject AS ({subjects}) \
+             SELECT n, fact FROM (\n{FACTS}\n) facts; ROLLBACK TO facts; RELEASE facts"
         );
         let mut facts = vec![Vec::new(); objects.len()];
         // A simple query applies the settings, reads the facts and restores the settings in one round
@@ -280,6 +274,12 @@ impl Session {
         Ok(facts)
     }
 
+    /// Returns whether any of the objects exists.
+    pub(crate) async fn has_any(&mut self, objects: &[Object]) -> Result<bool, PgError> {
+        let sql = format!("SELECT EXISTS ({})", subjects_sql(objects));
+        self.connection.query_value(&sql, &[]).await
+    }
+
     /// Returns whether the table was created in the open transaction.
     pub async fn is_new(&mut self, schema: &str, table: &str) -> Result<bool, PgError> {
         let sql = "SELECT EXISTS (SELECT FROM pg_catalog.pg_class c \
@@ -288,4 +288,21 @@ impl Session {
              AND age(t.xmin) <= age(pg_current_xact_id()::xid))";
         self.connection.query_value(sql, &[&schema, &table]).await
     }
+}
+
+/// Returns a query that looks up objects by name, with the columns that [`FACTS`] needs.
+fn subjects_sql(objects: &[Object]) -> String {
+    let names = objects.iter().enumerate();
+    let names =
+        names.map(|(n, it)| json!({"n": n, "kind": it.kind, "schema": it.schema, "name": it.name}));
+    let names = quote_literal(&serde_json::Value::from_iter(names).to_string());
+    format!(
+        "SELECT n, kind, id, true AS has_clock \
+         FROM jsonb_to_recordset({names}) o (n int, kind text, schema name, name name) \
+         JOIN pg_namespace s ON nspname = schema, LATERAL (\
+          SELECT oid FROM pg_class WHERE kind = 'relation' AND relname = name AND relnamespace = s.oid \
+          UNION ALL SELECT oid FROM pg_type WHERE kind = 'type' AND typname = name AND typnamespace = s.oid \
+          UNION ALL SELECT oid FROM pg_proc WHERE kind = 'routine' AND proname = name AND pronamespace = s.oid\
+         ) found (id)"
+    )
 }

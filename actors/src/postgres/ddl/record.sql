@@ -155,7 +155,8 @@ BEGIN
         number,
         (SELECT jsonb_object_agg(name, current_setting(name)) FROM unnest(ARRAY['TimeZone', 'DateStyle',
             'IntervalStyle', 'xmloption', 'standard_conforming_strings', 'default_table_access_method', 'array_nulls',
-            'bytea_output', 'extra_float_digits', 'transform_null_equals', 'xmlbinary']) name),
+            'bytea_output', 'extra_float_digits', 'transform_null_equals', 'xmlbinary', 'lc_monetary',
+            'timezone_abbreviations']) name),
         jsonb_strip_nulls(coalesce(effects, '{}') || jsonb_build_object('version', 2, 'login', session_user,
             'began', (extract(epoch FROM transaction_timestamp() - '2000-01-01 UTC') * 1000000)::bigint,
             'defaults', CASE WHEN author IS NOT NULL AND tag ~ '^(CREATE |ALTER TABLE$|NOTICE$)'

@@ -192,6 +192,10 @@ SET row_security = off;
 CREATE FUNCTION tuned() RETURNS int SET work_mem FROM CURRENT SET "app"."mode" FROM CURRENT RETURN 1;
 ALTER FUNCTION tuned SET row_security FROM CURRENT;
 -- ====
+-- An abbreviation with several meanings.
+SET timezone_abbreviations = 'India';
+CREATE TABLE abbreviated (id int PRIMARY KEY, at timestamptz DEFAULT '2020-01-01 00:00 IST');
+-- ====
 -- A cast that the application has defined.
 CREATE TYPE token AS ENUM ('a');
 CREATE FUNCTION draw(token) RETURNS uuid RETURN gen_random_uuid();

@@ -1,0 +1,106 @@
+//! Adapts DDL to a replica that has only the captured tables and the objects that they need.
+
+use std::collections::BTreeSet;
+
+use super::{
+    ddl::{Kind, Tokens, words},
+    effects::Effects,
+};
+use crate::tables::coverage::quote_ident;
+
+/// Returns whether a statement only affects triggers, rules or policies, which the initial copy omits.
+#[must_use]
+pub fn only_affects_hooks(tag: &str, sql: &str) -> bool {
+    if tag != "ALTER TABLE" {
+        return matches!(
+            tag.split_once(' '),
+            Some(("CREATE" | "ALTER", "TRIGGER" | "RULE" | "POLICY"))
+        );
+    }
+    let tokens = Tokens(sql).filter(|token| token.kind != Kind::Space);
+    let tokens = Vec::from_iter(tokens.map(|token| token.text.to_ascii_uppercase()));
+    let tokens = Vec::from_iter(tokens.iter().map(String::as_str));
+    tokens.split(|it| *it == ",").all(|action| {
+        matches!(
+            action,
+            [.., "ENABLE" | "DISABLE", "TRIGGER" | "RULE", _]
+                | [.., "ENABLE", "ALWAYS" | "REPLICA", "TRIGGER" | "RULE", _]
+        )
+    })
+}
+
+/// Returns whether a replica can do without a statement if it has none of the statement's objects.
+#[must_use]
+pub fn may_omit(tag: &str) -> bool {
+    !matches!(tag, "CREATE TABLE" | "CREATE SCHEMA")
+}
+
+/// Rewrites an `ALTER TABLE` to accept a missing constraint, such as a foreign key to a table that is not
+/// captured. Also keeps row security from applying to the table's owner, who writes the changes.
+#[must_use]
+pub fn adapt_alter_table(sql: &str) -> String {
+    let names = Tokens(sql).filter(|token| token.kind != Kind::Space);
+    let names = Vec::from_iter(names.map(|token| token.text.to_ascii_uppercase()));
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    let (mut adapted, mut index) = (String::with_capacity(sql.len()), 0);
+    for token in Tokens(sql) {
+        if token.kind != Kind::Space {
+            adapted.push_str(match names.split_at(index) {
+                ([.., "NO"], _) | (_, ["IF", "EXISTS", ..]) => "",
+                (_, ["FORCE", "ROW", "LEVEL", ..]) => " NO ",
+                ([.., "DROP", "CONSTRAINT"], _) => " IF EXISTS ",
+                _ => "",
+            });
+            index += 1;
+        }
+        adapted.push_str(token.text);
+    }
+    adapted
+}
+
+/// Returns the statements that create the schemas into which `sql` puts objects. The initial copy has
+/// omitted the schemas without a captured table.
+#[must_use]
+pub fn create_schemas_sql(tag: &str, sql: &str, effects: &Effects) -> String {
+    let moves = || {
+        words(sql, usize::MAX)
+            .windows(2)
+            .any(|it| it == ["SET", "SCHEMA"])
+    };
+    if tag == "CREATE SCHEMA" || !tag.starts_with("CREATE ") && !moves() {
+        return String::new();
+    }
+    let made = effects.made.iter().map(|it| &it.name.schema);
+    let schemas = effects.objects.iter().map(|it| &it.schema).chain(made);
+    let schemas = BTreeSet::from_iter(schemas.filter(|it| *it != "public"));
+    let create = |name: &String| format!("CREATE SCHEMA IF NOT EXISTS {};\n", quote_ident(name));
+    schemas.into_iter().map(create).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_statement_with_any_other_action_affects_more_than_hooks() {
+        let alter =
+            |actions| only_affects_hooks("ALTER TABLE", &format!("alter table t {actions}"));
+        assert!(alter("disable trigger \"a, b\", ENABLE ALWAYS RULE r"));
+        assert!(!alter("DISABLE TRIGGER a, ADD v missing_type"));
+        assert!(!alter("ADD trigger missing_type"));
+        assert!(!only_affects_hooks("CREATE INDEX", ""));
+    }
+
+    #[test]
+    fn only_strict_actions_are_rewritten() {
+        let adapted =
+            adapt_alter_table("ALTER TABLE t drop constraint\"k\", force row level security");
+        assert_eq!(
+            adapted,
+            "ALTER TABLE t drop constraint IF EXISTS \"k\",  NO force row level security"
+        );
+        assert_eq!(adapt_alter_table(&adapted), adapted);
+        let other = "ALTER TABLE t ADD force text DEFAULT 'DROP CONSTRAINT k'";
+        assert_eq!(adapt_alter_table(other), other);
+    }
+}
