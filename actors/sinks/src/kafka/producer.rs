@@ -27,9 +27,9 @@ const BATCH_BYTES: usize = 1_000_000;
 /// The most bytes that wait for the brokers, unless one record is larger.
 const QUEUE_BYTES: usize = 3 << 20;
 
-/// librdkafka's broker thread spins while a request is in flight and a queued record is older than
-/// this. A broker takes about as long for a full queue, so the two limits belong together.
-const LINGER_MS: &str = "10";
+/// With several partitions the queue is full before any record batch is, and then waits this long.
+/// A lower value costs CPU time, because librdkafka spins while an older record waits for a response.
+const LINGER_MS: &str = "4";
 
 /// rdkafka's own flush and commit wait in steps of 100 ms.
 const POLL_STEP: Duration = Duration::from_millis(1);
