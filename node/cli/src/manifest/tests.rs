@@ -106,7 +106,12 @@ fn each_mistake_is_reported_at_its_line_with_a_fix() {
         ),
         (SHOP, "wal_guard.limt = \"1GiB\"", 3, "\"wal_guard.limit\"?"),
         (SHOP, "wal_gaurd.limit = \"1GiB\"", 3, "\"wal_guard\"?"),
-        (SHOP, "options.pol_slot = true", 3, "poll_slot"),
+        (
+            SHOP,
+            "options.pol_slot = true",
+            3,
+            "known options: poll_slot",
+        ),
         (
             SHOP,
             "options.reader = 'log'\nreader = 'log'",
