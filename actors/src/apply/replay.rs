@@ -20,7 +20,7 @@ use pgcapture_engine::{
     dump::TableName,
     lsn::PgTime,
 };
-use tracing::debug;
+use tracing::{debug, info};
 
 use super::{
     row_by_row::{RELEASE_SAVEPOINT, SAVEPOINT, redacted},
@@ -62,6 +62,8 @@ impl Statement<'_> {
 struct Attempt {
     sql: String,
     context: Context,
+    /// The names to check before the statement runs; see [`Effects::shadowing`].
+    shadowing: Option<String>,
     /// Whether to empty the stale tables before the statement runs.
     empties_stale: bool,
     /// Tables to mark as stale before the statement runs.
@@ -113,8 +115,7 @@ impl Writer<'_> {
         statement: &Statement<'_>,
         undone: &mut Vec<Rename>,
     ) -> Result<bool, Abort> {
-        let began = statement.effects.and_then(|it| it.began).map(PgTime);
-        let next = began.and_then(|began| self.renames.committed_since(began).nth(undone.len()));
+        let next = self.concurrent_renames(statement).nth(undone.len());
         let Some(rename) = next.cloned() else {
             return Ok(false);
         };
@@ -165,9 +166,13 @@ impl Writer<'_> {
             self.transfer_ownership(statement.relations()).await?;
         }
         let mut attempt = first_attempt(statement, &circumstances);
-        if let Some(effects) = self.effects_on_partial_schema(statement) {
-            let schemas = create_schemas_sql(tag, statement.sql, effects);
-            attempt.sql.insert_str(0, &schemas);
+        if let Some(effects) = statement.effects.filter(|_| !self.options.has_owners) {
+            attempt.shadowing.clone_from(&effects.shadowing);
+            // A schema that seems to be missing may exist under a new name.
+            if !self.concurrent_renames(statement).any(Rename::is_of_schema) {
+                let schemas = create_schemas_sql(tag, statement.sql, effects);
+                attempt.sql.insert_str(0, &schemas);
+            }
         }
         let overlaps_change = |began| began <= self.defaults_changed_at.0;
         let effects = statement
@@ -183,22 +188,34 @@ impl Writer<'_> {
         Ok((attempt, circumstances))
     }
 
-    /// Returns a statement's effects if the replica lacks the whole schema, unless a concurrent rename
-    /// may have outdated their names.
-    fn effects_on_partial_schema<'s>(&self, statement: &Statement<'s>) -> Option<&'s Effects> {
-        let effects = statement.effects.filter(|_| !self.options.has_owners)?;
-        let mut renames = self.renames.committed_since(PgTime(effects.began?));
-        renames.next().is_none().then_some(effects)
+    /// Returns the renames that may have committed after the statement ran, the latest first.
+    fn concurrent_renames(&self, statement: &Statement<'_>) -> impl Iterator<Item = &Rename> {
+        let began = statement.effects.and_then(|it| it.began).into_iter();
+        began.flat_map(|began| self.renames.committed_since(PgTime(began)))
     }
 
     /// Returns whether the replica has none of the objects that the statement touched on the source,
     /// and does not need them.
     async fn lacks_objects(&mut self, statement: &Statement<'_>) -> Result<bool, Abort> {
-        let effects = self.effects_on_partial_schema(statement);
+        let effects = statement.effects.filter(|_| !self.options.has_owners);
         match effects.filter(|it| may_omit(statement.tag) && !it.objects.is_empty()) {
             Some(effects) => Ok(!self.session.has_any(&effects.objects).await?),
             None => Ok(false),
         }
+    }
+
+    fn log_omitted(&self, statement: &Statement<'_>) {
+        let objects = statement.effects.map_or(&[][..], |it| &it.objects);
+        info!(
+            log = self.options.id,
+            tag = statement.tag,
+            objects = listed(
+                objects
+                    .iter()
+                    .map(|it| format!("{}.{}", it.schema, it.name))
+            ),
+            "omitted a DDL statement that a replica without the whole schema does not need"
+        );
     }
 
     async fn replay_with_fallbacks(
@@ -209,6 +226,9 @@ impl Writer<'_> {
         let Statement { at, tag, .. } = *statement;
         let (mut attempt, mut circumstances) = self.prepare_attempt(statement).await?;
         let mut tried = Vec::new();
+        let rename_count = self.concurrent_renames(statement).count();
+        // The objects must be missing both before and after each concurrent rename.
+        let mut lacks_objects = true;
         let replayed = loop {
             let error = match self.try_ddl(&attempt).await? {
                 Ok(replayed)
@@ -223,10 +243,11 @@ impl Writer<'_> {
                 Ok(replayed) => break replayed,
                 Err(error) => error,
             };
+            lacks_objects = lacks_objects && self.lacks_objects(statement).await?;
             if is_undefined(&error.sqlstate) && self.undo_rename(statement, undone).await? {
                 continue;
             }
-            circumstances.is_unneeded |= self.lacks_objects(statement).await?;
+            circumstances.is_unneeded |= lacks_objects && undone.len() == rename_count;
             let Some(fallback) = circumstances.fallback(&error.sqlstate, &tried) else {
                 let what = format!("{tag}: {}", redacted(&error));
                 self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
@@ -262,11 +283,15 @@ impl Writer<'_> {
                 }
                 Fallback::DropByName => attempt = drop_by_name(statement),
                 Fallback::WithoutData => attempt.sql = without_data(statement.sql),
-                Fallback::Skip => return Ok(Vec::new()),
+                Fallback::Skip => {
+                    self.log_omitted(statement);
+                    return Ok(Vec::new());
+                }
             }
         };
-        // The search path may have led to another object with the same name.
-        if self.lacks_objects(statement).await? {
+        // The search path may have led to an object that only the replica has.
+        if rename_count == 0 && self.lacks_objects(statement).await? {
+            self.log_omitted(statement);
             self.undo().await?;
             return Ok(Vec::new());
         }
@@ -311,11 +336,21 @@ impl Writer<'_> {
         login: Option<String>,
     ) -> Result<Vec<RowsWritten>, Abort> {
         self.begin_ddl().await?;
-        let mut context = self.context_of_message(login).await?;
-        let mut sql = sql.to_owned();
-        if let Some(context) = context.as_mut().filter(|_| !self.options.has_owners) {
+        let author = self.restricted_author(login).await?;
+        let is_partial = self.options.upstream.is_some() && !self.options.has_owners;
+        let mut sql = match is_partial {
+            true => without_grants(sql, author.is_none()),
+            false => sql.to_owned(),
+        };
+        let can_change_role = self.options.has_owners || self.session.is_superuser();
+        let mut context = author.filter(|_| can_change_role).map(|role| Context {
+            search_path: "\"$user\", public".to_owned(),
+            role: Some(role),
+            settings: None,
+        });
+        if let Some(context) = context.as_mut().filter(|_| is_partial) {
             self.transfer_ownership(Vec::new()).await?;
-            sql = without_owners(&without_grants(&sql, false));
+            sql = without_owners(&sql);
             *context = context.clone().without_role();
             context.role = Some(REPLAY_ROLE.to_owned());
         }
@@ -335,23 +370,14 @@ impl Writer<'_> {
         }
     }
 
-    /// Returns the context that restricts a message to the privileges of its login role. `None`
-    /// means that the message runs as the replica's role. Without an upstream that is always the
-    /// case, as in the Go implementation.
-    async fn context_of_message(&self, login: Option<String>) -> Result<Option<Context>, Abort> {
-        let upstream = self.options.upstream.as_ref();
-        let can_limit = self.options.has_owners || self.session.is_superuser();
-        let Some((upstream, login)) = upstream.filter(|_| can_limit).zip(login) else {
+    /// Returns a message's login role unless it is a superuser. Without an upstream, every message runs
+    /// as the replica's role, as in the Go implementation.
+    async fn restricted_author(&self, login: Option<String>) -> Result<Option<String>, Abort> {
+        let Some((upstream, login)) = self.options.upstream.as_ref().zip(login) else {
             return Ok(None);
         };
-        if is_superuser(&mut upstream.connect().await?, &login).await? {
-            return Ok(None);
-        }
-        Ok(Some(Context {
-            search_path: "\"$user\", public".to_owned(),
-            role: Some(login),
-            settings: None,
-        }))
+        let is_restricted = !is_superuser(&mut upstream.connect().await?, &login).await?;
+        Ok(is_restricted.then_some(login))
     }
 
     /// Replays `REASSIGN OWNED`.
@@ -434,6 +460,12 @@ impl Writer<'_> {
         attempt: &Attempt,
     ) -> Result<Result<ReplayEffects, Box<ServerError>>, Abort> {
         self.savepoint().await?;
+        if let Some(names) = &attempt.shadowing {
+            let checked = self.session.check_shadowing(names).await;
+            if let Err(error) = self.undo_if_rejected(checked).await? {
+                return Ok(Err(error));
+            }
+        }
         for table in &attempt.marks_stale {
             self.session.mark_stale(table, true).await?;
         }

@@ -22,6 +22,8 @@ pub(super) mod readers;
 
 mod replay;
 
+mod shadowing;
+
 mod stale;
 
 pub mod repair;

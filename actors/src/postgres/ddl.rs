@@ -28,6 +28,9 @@ pub(super) const FACTS: &str = include_str!("ddl/facts.sql");
 /// The query for objects and their owners, run on both the source and the replica.
 pub(super) const OWNED: &str = include_str!("ddl/owned.sql");
 
+/// The query for objects by their names, run on both the source and the replica.
+pub(super) const NAMED: &str = include_str!("ddl/named.sql");
+
 /// The query for a role's default privileges, run on both the source and the replica.
 pub(super) const DEFAULTS: &str = include_str!("ddl/defaults.sql");
 
@@ -40,6 +43,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
         include_str!("ddl/install.sql"),
         include_str!("ddl/record.sql"),
         include_str!("ddl/corrections.sql"),
+        include_str!("ddl/shadowing.sql"),
         include_str!("ddl/owners.sql"),
         include_str!("ddl/spares.sql"),
         include_str!("ddl/waits.sql"),
@@ -53,12 +57,13 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
         .replace("/* schemas.sql */", SCHEMAS.trim_end())
         .replace("/* defaults.sql */", DEFAULTS.trim_end())
         .replace("/* not_null_names.sql */", NOT_NULL_NAMES.trim_end())
+        .replace("/* named.sql */", NAMED.trim_end())
         .replace("/* owned.sql */", OWNED.trim_end())
 });
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 7;
+const VERSION: u32 = 8;
 
 /// The script that removes DDL capture, in one transaction.
 pub const REMOVE: &str = include_str!("ddl/remove.sql");

@@ -265,6 +265,12 @@ pub(super) fn words(statement: &str, count: usize) -> Vec<String> {
         .collect()
 }
 
+/// Returns all tokens except whitespace and comments, in upper case.
+pub(super) fn upper_tokens(statement: &str) -> Vec<String> {
+    let tokens = Tokens(statement).filter(|token| token.kind != Kind::Space);
+    Vec::from_iter(tokens.map(|token| token.text.to_ascii_uppercase()))
+}
+
 /// Splits a query string at semicolons, except those inside parentheses or `BEGIN ATOMIC` function
 /// bodies.
 pub(super) fn split(message: &str) -> Vec<&str> {

@@ -31,6 +31,8 @@ pub struct Effects {
     pub began: Option<i64>,
     /// The objects that the statement touched.
     pub objects: Vec<Object>,
+    /// The statement's unqualified names that several schemas of the search path have, as a JSON array.
+    pub shadowing: Option<String>,
     /// Statements to run first, for example to free a constraint name that only the replica uses.
     pub preparations: Option<String>,
     /// Statements to run afterwards, for example to replace `'now'` with the value that it had on

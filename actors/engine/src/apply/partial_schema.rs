@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    ddl::{Kind, Tokens, words},
+    ddl::{Kind, Tokens, upper_tokens, words},
     effects::Effects,
 };
 use crate::tables::coverage::quote_ident;
@@ -17,8 +17,7 @@ pub fn only_affects_hooks(tag: &str, sql: &str) -> bool {
             Some(("CREATE" | "ALTER", "TRIGGER" | "RULE" | "POLICY"))
         );
     }
-    let tokens = Tokens(sql).filter(|token| token.kind != Kind::Space);
-    let tokens = Vec::from_iter(tokens.map(|token| token.text.to_ascii_uppercase()));
+    let tokens = upper_tokens(sql);
     let tokens = Vec::from_iter(tokens.iter().map(String::as_str));
     tokens.split(|it| *it == ",").all(|action| {
         matches!(
@@ -39,8 +38,7 @@ pub fn may_omit(tag: &str) -> bool {
 /// captured. Also keeps row security from applying to the table's owner, who writes the changes.
 #[must_use]
 pub fn adapt_alter_table(sql: &str) -> String {
-    let names = Tokens(sql).filter(|token| token.kind != Kind::Space);
-    let names = Vec::from_iter(names.map(|token| token.text.to_ascii_uppercase()));
+    let names = upper_tokens(sql);
     let names = Vec::from_iter(names.iter().map(String::as_str));
     let (mut adapted, mut index) = (String::with_capacity(sql.len()), 0);
     for token in Tokens(sql) {

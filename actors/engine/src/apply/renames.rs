@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use super::ddl::{Context, Kind, Tokens};
+use super::ddl::{Context, Kind, Tokens, words};
 use crate::{checkpoint::Checkpoint, lsn::PgTime};
 
 /// The number of renames that are remembered.
@@ -34,6 +34,13 @@ pub struct Rename {
     pub undo_sql: String,
     /// Both statements run in this context, so neither has more privileges than the rename had.
     pub context: Context,
+}
+
+impl Rename {
+    #[must_use]
+    pub fn is_of_schema(&self) -> bool {
+        words(&self.sql, 2) == ["ALTER", "SCHEMA"]
+    }
 }
 
 #[derive(Debug, Default)]

@@ -4,14 +4,14 @@
 //! statement's author. Defining a routine evaluates code only to parse a string literal in an expression, because the
 //! applier turns `check_function_bodies` off.
 
-use super::ddl::{Kind, Tokens};
+use super::ddl::{Kind, Tokens, upper_tokens};
 
 /// Returns whether `statement` is a single statement that gives a routine a `SET role` or `SET session_authorization`
 /// clause, and that evaluates no code.
 #[must_use]
 pub fn only_sets_role(statement: &str) -> bool {
     let tokens = Vec::from_iter(Tokens(statement).filter(|token| token.kind != Kind::Space));
-    let texts = Vec::from_iter(tokens.iter().map(|token| token.text.to_ascii_uppercase()));
+    let texts = upper_tokens(statement);
     let texts = Vec::from_iter(texts.iter().map(String::as_str));
     let is_routine = matches!(
         texts.as_slice(),

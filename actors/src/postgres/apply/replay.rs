@@ -19,21 +19,13 @@ use crate::postgres::{
 };
 
 /// The wrapper function that runs a statement. It applies only the settings that the event triggers
-/// record. A missing locale is tolerated, because few statements depend on it. The function fires
-/// deferred triggers itself, because at commit they would run with the applier's privileges.
+/// record. It fires deferred triggers itself, because at commit they would run with the applier's
+/// privileges.
 ///
 /// The function is replaced on every call, because its previous owner may have changed it. It is
 /// not dropped between calls, because the server never frees the compiled form of a dropped
 /// function.
-const WRAPPER: &str = "CREATE OR REPLACE FUNCTION pg_temp.pgcapture_replay(statement text, settings jsonb, path text) \
-     RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $wrapper$ BEGIN \
-     PERFORM set_config(key, value, true) FROM jsonb_each_text(settings) WHERE key IN ('TimeZone', 'DateStyle', \
-      'IntervalStyle', 'xmloption', 'standard_conforming_strings', 'default_table_access_method', 'array_nulls', \
-      'bytea_output', 'extra_float_digits', 'transform_null_equals', 'xmlbinary', 'timezone_abbreviations'); \
-     BEGIN PERFORM set_config('lc_monetary', settings ->> 'lc_monetary', true) WHERE settings ? 'lc_monetary'; \
-     EXCEPTION WHEN invalid_parameter_value THEN NULL; END; \
-     PERFORM set_config('search_path', path, true); \
-     EXECUTE statement; SET CONSTRAINTS ALL IMMEDIATE; RETURN true; END $wrapper$";
+const WRAPPER: &str = include_str!("wrapper.sql");
 
 /// The wrapper with its argument types.
 const SIGNATURE: &str = "pg_temp.pgcapture_replay(text, jsonb, text)";

@@ -428,7 +428,7 @@ $function$;
 -- extensions, and objects of this server: publications, subscriptions, user mappings and our own schema.
 CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
--- pgcapture DDL capture, version 7
+-- pgcapture DDL capture, version 8
 DECLARE
     is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
     author text := current_setting('pgcapture.caller_role', true);
@@ -527,6 +527,9 @@ BEGIN
     ELSIF TG_TAG IN ('GRANT', 'REVOKE') THEN
         effects := jsonb_build_object('exact', pgcapture.exact_grant(found.statement));
     END IF;
+    -- This stays a string, because the statement's code can change the setting.
+    effects := coalesce(effects, '{}')
+        || jsonb_build_object('shadowing', nullif(current_setting(pgcapture.shadowing_setting(stack), true), ''));
     number := pgcapture.recorded_count() + 1;
     PERFORM set_config('pgcapture.recorded', number::text, true);
     -- The rest of the client's message is not written: it may hold passwords and rows.

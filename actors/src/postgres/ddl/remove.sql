@@ -24,11 +24,11 @@ BEGIN
             'like_correction', 'lock_for_removal', 'locked_publications', 'lost_keys_correction', 'main_publication',
             'maintain', 'make_acceptable', 'makes_nothing', 'makes_temporary', 'may_delete_membership',
             'may_have_truncated', 'move_table', 'move_tables', 'next_statement', 'not_null_correction',
-            'not_null_preparation', 'note_caller', 'note_files', 'only_casts', 'owns_object', 'plain_parts',
+            'not_null_preparation', 'note_caller', 'note_files', 'note_shadowing', 'only_casts', 'owns_object', 'plain_parts',
             'publish_later', 'publish_new_table', 'publish_table', 'readers', 'record_ddl', 'recorded_count',
             'remember_identity', 'remember_owners', 'replay_adjustments', 'replica_block', 'report_conversion',
             'report_failure', 'report_made', 'report_stale', 'republish_table', 'resume_table', 'revoked_tables',
-            'run_own', 'running_statement', 'runs_script', 'set_patterns', 'settings_preparation', 'spares',
+            'run_own', 'running_statement', 'runs_script', 'set_patterns', 'settings_preparation', 'shadowing_setting', 'spares',
             'statement_of_function', 'suspend_table', 'table_schemas', 'take_over', 'tell_of_altered_table',
             'tell_of_table', 'touched_objects', 'unpublish_tables', 'update_readers', 'usable_spares', 'waiting_tables',
             'watch_tables', 'with_ancestors', 'without_temporary', 'without_temporary_like', 'write_notice', 'write_row'));

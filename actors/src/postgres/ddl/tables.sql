@@ -491,6 +491,7 @@ DECLARE
     is_waiting boolean := false;
 BEGIN
     stack := pgcapture.call_stack();
+    PERFORM pgcapture.note_shadowing(stack, TG_TAG);
     -- DROP INDEX CONCURRENTLY must be the first to write in its transaction.
     IF pgcapture.is_own_statement(stack) OR TG_TAG = 'DROP INDEX' AND current_query() ~* 'concurrently' THEN
         RETURN;

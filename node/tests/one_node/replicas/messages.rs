@@ -27,6 +27,13 @@ async fn ddl_from_the_go_extension_runs_with_the_privileges_of_its_login_role() 
         source.sql(&recorded).await?;
         pair.until_applied().await?;
         assert_eq!(replica.value("SELECT who FROM t").await?, role);
+
+        let grant = r#"INSERT INTO pgcapture.ddl_logs (query, tags, activity)
+            VALUES ('GRANT ALL ON done TO app', '{GRANT}', '{"usename": "postgres"}')"#;
+        source.sql(grant).await?;
+        pair.until_applied().await?;
+        let may_read = replica.value("SELECT has_table_privilege('app', 'done', 'SELECT')");
+        assert_eq!(may_read.await? == "t", options == "--whole-schema");
     }
     Ok(())
 }
