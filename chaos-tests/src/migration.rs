@@ -4,7 +4,7 @@
 //! Each round runs random statements on a captured database and on a control database without
 //! pgcapture, and checks that every statement has the same outcome on both. The round includes a
 //! cutover and a rollback. After each of them, `pg_dump` must show the same schema and rows in the
-//! old and the new database.
+//! old and the new database. With `--partial-replica`, a round checks a logical replica instead.
 //!
 //! Round `n` uses the run's seed plus `n`, so a round can be repeated alone. The first finding ends
 //! the run.
@@ -13,6 +13,7 @@ mod clients;
 mod deployment;
 mod dump;
 mod generator;
+mod partial_replica;
 mod script;
 mod template;
 
@@ -42,6 +43,8 @@ const TEMPLATES: &str = include_str!("migration/templates.sql");
 /// Before `source add`, and again before `upgrade start`, a round sends this fraction of `--steps`.
 const EARLY_DIVISOR: u32 = 4;
 
+const CHECKS_PER_REPLICA: u32 = 4;
+
 /// PostgreSQL rarely fails to decode a round. More such rounds than this fail the run.
 const UNDECODABLE_MAX: usize = 2;
 
@@ -58,6 +61,9 @@ pub struct Options {
     /// source's.
     #[arg(long, env = "PGCAPTURE_PG_NEWER_BIN")]
     pg_newer_bin: Option<PathBuf>,
+    /// Check a replica without `--whole-schema` instead of an upgrade.
+    #[arg(long)]
+    partial_replica: bool,
     /// Comma-separated kinds of statements to exclude.
     #[arg(long, value_delimiter = ',')]
     without: Vec<String>,
@@ -74,6 +80,10 @@ pub struct Options {
 pub struct Report {
     rounds: u64,
     switchovers: u64,
+    /// Checks that found a partial replica equal to its source.
+    equal_replicas: u64,
+    /// The diagnostics of partial replicas that halted for an object which their initial copy has omitted.
+    missing_objects: Vec<String>,
     /// Messages that succeeded on both databases.
     succeeded: u64,
     /// Messages that failed on both databases with the same error.
@@ -113,6 +123,10 @@ impl Experiment for Options {
             };
             let ended = match &script {
                 Some(steps) => Box::pin(round.replay(steps)).await,
+                None if self.partial_replica => {
+                    let generator = Generator::new(&templates, seed);
+                    Box::pin(round.generate_for_partial_replica(generator, self.steps)).await
+                }
                 None => {
                     let generator = Generator::new(&templates, seed);
                     Box::pin(round.generate(generator, self.steps)).await
@@ -161,23 +175,59 @@ impl Round<'_> {
             (steps, Milestone::Cutover),
             (steps, Milestone::Rollback),
         ] {
-            for _ in 0..count {
-                let (message, kinds) = generator.next(self.deployment.control(), milestone).await?;
-                if self.send_and_recover(&generator, message).await? {
-                    for kind in kinds {
-                        *self.report.kinds.entry(kind).or_default() += 1;
-                    }
-                }
-            }
-            for commit in generator.commit_all() {
-                self.send(commit).await?;
-            }
+            self.send_random(&mut generator, count, milestone).await?;
             if milestone != Milestone::AddSource {
                 for message in generator::identify_rows(self.deployment.control()).await? {
                     self.send(message).await?;
                 }
             }
             self.reach(milestone).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks a replica that has replayed the whole round, and then replicas that were copied during it.
+    async fn generate_for_partial_replica(
+        &mut self,
+        mut generator: Generator<'_>,
+        steps: u32,
+    ) -> Result<()> {
+        self.reach(Milestone::AddSource).await?;
+        for _ in 0..2 {
+            self.reach(Milestone::AddReplica).await?;
+            for _ in 0..CHECKS_PER_REPLICA {
+                let count = steps / CHECKS_PER_REPLICA;
+                self.send_random(&mut generator, count, Milestone::CheckReplica)
+                    .await?;
+                self.reach(Milestone::CheckReplica).await?;
+                if let Some(diagnostic) = self.deployment.missing_object.take() {
+                    self.report.missing_objects.push(diagnostic);
+                    self.reach(Milestone::AddReplica).await?;
+                } else {
+                    self.report.equal_replicas += 1;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends `count` messages that may precede `milestone`, and commits them.
+    async fn send_random(
+        &mut self,
+        generator: &mut Generator<'_>,
+        count: u32,
+        milestone: Milestone,
+    ) -> Result<()> {
+        for _ in 0..count {
+            let (message, kinds) = generator.next(self.deployment.control(), milestone).await?;
+            if self.send_and_recover(generator, message).await? {
+                for kind in kinds {
+                    *self.report.kinds.entry(kind).or_default() += 1;
+                }
+            }
+        }
+        for commit in generator.commit_all() {
+            self.send(commit).await?;
         }
         Ok(())
     }

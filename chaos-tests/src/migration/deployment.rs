@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     clients::{Clients, DATABASE, Outcome},
     dump::Dump,
+    partial_replica::PartialReplica,
     script::{Message, Milestone},
 };
 use crate::experiment::RunContext;
@@ -43,7 +44,7 @@ const DROPPED_DEFAULTS: &str = "SELECT format('ALTER TABLE ONLY %s ALTER %I DROP
 
 /// Initial delay before retrying a rejected switchover. A switchover is aborted if the node
 /// publishes a table concurrently.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// pgcapture may briefly wait for a lock with a short timeout. A message that still waits after
 /// this time is blocked permanently.
@@ -51,7 +52,7 @@ const LOCK_GRACE: Duration = Duration::from_secs(5);
 
 /// A violated product guarantee. Every other error is a harness failure.
 #[derive(Debug)]
-pub(super) struct Finding(String);
+pub(super) struct Finding(pub(super) String);
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -112,6 +113,10 @@ pub(super) struct Deployment {
     new: Major,
     captured: Clients,
     control: Clients,
+    /// The number of partial replicas that this round has added.
+    replica_count: u32,
+    /// Why the partial replica has halted, if that is a documented limit.
+    pub(super) missing_object: Option<String>,
 }
 
 impl Deployment {
@@ -135,13 +140,21 @@ impl Deployment {
             new,
             captured,
             control,
+            replica_count: 0,
+            missing_object: None,
         })
     }
 
     /// Ends a round and prepares the next one.
     pub(super) async fn reset(&mut self) -> Result<()> {
-        let end = format!("upgrade finish {SOURCE} --yes\nsource rm {SOURCE} --yes");
-        self.node.run(&end).await?;
+        if std::mem::take(&mut self.replica_count) > 0 {
+            self.partial_replica().remove().await?;
+        } else {
+            self.node
+                .run(&format!("upgrade finish {SOURCE} --yes"))
+                .await?;
+        }
+        self.node.run(&format!("source rm {SOURCE} --yes")).await?;
         (self.captured, self.control) = begin_round(&self.old, &self.new).await?;
         Ok(())
     }
@@ -204,6 +217,26 @@ impl Deployment {
                 Ok(())
             }
             Milestone::Rollback => self.switch_over(&command).await,
+            Milestone::AddReplica => {
+                if self.replica_count > 0 {
+                    self.partial_replica().remove().await?;
+                }
+                self.replica_count += 1;
+                self.partial_replica().add().await
+            }
+            Milestone::CheckReplica => {
+                // The first replica precedes all random statements, so it has every object that they need.
+                self.missing_object = self.partial_replica().check(self.replica_count > 1).await?;
+                Ok(())
+            }
+        }
+    }
+
+    const fn partial_replica(&self) -> PartialReplica<'_> {
+        PartialReplica {
+            node: &self.node,
+            source: &self.old.captured,
+            server: &self.new.captured,
         }
     }
 

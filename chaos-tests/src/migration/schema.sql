@@ -6,6 +6,9 @@ GRANT ALL ON SCHEMA public, app, fixed TO staff;
 CREATE TABLE fixed.audit (id bigserial PRIMARY KEY, operation text, at timestamptz DEFAULT clock_timestamp());
 GRANT ALL ON fixed.audit, fixed.audit_id_seq TO staff;
 
+CREATE TABLE fixed.checks (count int PRIMARY KEY);
+INSERT INTO fixed.checks VALUES (0);
+
 CREATE FUNCTION fixed.audit() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     INSERT INTO fixed.audit (operation) VALUES (TG_OP);

@@ -25,21 +25,26 @@ impl Message {
     }
 }
 
-/// A pgcapture command. The variants are in the order in which a round runs them.
+/// A pgcapture command. An upgrade runs the first four in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Milestone {
     AddSource,
     StartUpgrade,
     Cutover,
     Rollback,
+    /// Adds a replica without the whole schema, in place of the previous one.
+    AddReplica,
+    CheckReplica,
 }
 
 impl Milestone {
-    const ALL: [Self; 4] = [
+    const ALL: [Self; 6] = [
         Self::AddSource,
         Self::StartUpgrade,
         Self::Cutover,
         Self::Rollback,
+        Self::AddReplica,
+        Self::CheckReplica,
     ];
 
     pub(super) const fn command(self) -> &'static str {
@@ -48,6 +53,8 @@ impl Milestone {
             Self::StartUpgrade => "upgrade start",
             Self::Cutover => "upgrade cutover",
             Self::Rollback => "upgrade rollback",
+            Self::AddReplica => "replica add",
+            Self::CheckReplica => "replica show",
         }
     }
 }

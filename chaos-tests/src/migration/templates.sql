@@ -72,6 +72,10 @@ CREATE TABLE {t{new}|IF NOT EXISTS {table}} (LIKE {table} {|INCLUDING ALL|INCLUD
 CREATE TABLE t{new} (id int, n{new} int, s{new} text); INSERT INTO t{new} SELECT g % 200, 1 FROM generate_series(1, 300, 20) g
 {|; ALTER TABLE t{new} REPLICA IDENTITY FULL|; UPDATE t{new} SET n{new} = 2}
 
+-- kind: same-name 2 alone
+-- from: roots WHERE "table" ~ '^t'
+CREATE TABLE app.{table} (id int, n{new} int); SET search_path = app, public
+
 -- kind: create-table-as 4
 -- from: tables
 {CREATE TABLE t{new} AS SELECT id, random() AS v{new} FROM {table} {|WITH NO DATA}|SELECT * INTO t{new} FROM {table}}

@@ -203,3 +203,9 @@ fn random_migrations_have_the_same_outcome_and_survive_a_cutover_and_a_rollback(
     assert!(verdict["switchovers"].as_u64() >= Some(2));
     assert!(verdict["succeeded"].as_u64() > Some(200));
 }
+
+#[test]
+fn a_replica_without_the_whole_schema_follows_random_migrations() {
+    let verdict = passes("migration --partial-replica --seed 1 --minutes 0.01");
+    assert!(verdict["equal_replicas"].as_u64() > Some(4));
+}
