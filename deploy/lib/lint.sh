@@ -23,7 +23,7 @@ check_python() {
     local example=client/examples/python place=$target/quickstart/python others
     python3 -m venv "$place"
     "$place/bin/pip" install -q --disable-pip-version-check -r "$example/requirements.txt" \
-        mypy==2.5.0 ruff==0.17.8 types-grpcio==1.85.0.20261028 types-protobuf==7.37.0.20261218
+        mypy==2.5.0 ruff==0.17.8 sqlfluff==4.5.0 types-grpcio==1.85.0.20261028 types-protobuf==7.37.0.20261218
     mkdir -p "$place/contract"
     "$place/bin/python" -m grpc_tools.protoc -I proto/proto \
         --python_out="$place/contract" --pyi_out="$place/contract" --grpc_python_out="$place/contract" pgcapture.proto
@@ -52,10 +52,9 @@ check_python_client() (
     "$place/bin/mypy" --cache-dir "$place/client-cache"
 )
 
-# Lints the SQL files that are not in .sqlfluffignore. Must run after check_python, which creates the venv.
+# Lints the SQL files that are not in .sqlfluffignore. Must run after check_python, which installs sqlfluff.
 check_sql() {
     local place=$target/quickstart/python directories
-    "$place/bin/pip" install -q --disable-pip-version-check sqlfluff==4.5.0
     mapfile -t directories < <(source_files '*.sql' | cut -d/ -f1 | uniq)
     "$place/bin/sqlfluff" lint --disable-progress-bar "${directories[@]}"
 }

@@ -113,8 +113,8 @@ def plan(options: argparse.Namespace) -> list[Group]:
         tests = [test for test in list_tests(suite) if options.only in test]
         selected.append(Group(suite.name, suite, [t for t in tests if not any(skip in t for skip in options.skip)]))
     groups = divide(selected, options.groups)
-    # These groups take about a minute. Start them before the unit tests, which are shorter and fill the last gaps.
-    at = next((index for index, group in enumerate(groups) if ":" in group.name), len(groups))
+    # These groups take minutes. Start them halfway through the listed groups, so that shorter ones fill the last gaps.
+    at = sum("/" in group.name for group in groups) // 2
     groups[at:at] = [
         Group(f"{whole.name}@{label}", whole.suite, [t for t in whole.tests if EACH_MAJOR in t], (label, directory))
         for label, directory in options.also_on
