@@ -23,6 +23,8 @@ mod replay;
 
 mod schema;
 
+mod truncate;
+
 mod attempt;
 
 mod lock_watch;

@@ -41,7 +41,8 @@ use tracing::{info, warn};
 
 use super::{
     ApplyError, ApplyOptions, ApplyState, ApplyStatus,
-    schema::{self, Schema},
+    schema::Schema,
+    truncate::apply_truncate,
     writer::{Abort, Writer},
 };
 use crate::{
@@ -307,7 +308,7 @@ impl Attempt<'_> {
             }
             EntryKind::Change => self.change(at, &Change::parse(entry.inner()?)?).await?,
             EntryKind::Truncate => {
-                schema::apply_truncate(&mut self.writer, at, entry.inner()?).await?;
+                apply_truncate(&mut self.writer, at, entry.inner()?).await?;
             }
             EntryKind::Commit => {
                 let commit = Commit::decode(entry.inner()?).map_err(|_| MalformedBatch)?;

@@ -10,22 +10,16 @@ use pgcapture_engine::{
         conflict::ConflictKind,
         ddl::{Context, DdlReader, Replay, login_of, tag_of},
         effects::{CreatedTable, Effects, NOTICE_TAG},
-        truncate,
     },
     checkpoint::Checkpoint,
     dump::TableName,
-    log::batch::MalformedBatch,
 };
-use pgcapture_proto::pgcapture::{Relation, Truncate};
-use prost::Message as _;
 
 use super::{
     replay::Statement,
-    row_by_row::{RELEASE_SAVEPOINT, SAVEPOINT, redacted},
-    writer::{Abort, Writer, into_data_error},
+    writer::{Abort, Writer},
 };
-use crate::postgres::ddl::CREATE_EXTENSION;
-use crate::postgres::{apply::PipelineError, quote_ident};
+use crate::postgres::{ddl::CREATE_EXTENSION, quote_ident};
 
 /// DDL state of the current source transaction.
 #[derive(Debug, Default)]
@@ -275,84 +269,5 @@ impl Schema {
                 .await?;
         }
         Ok(())
-    }
-}
-
-/// Replays a `TRUNCATE`.
-pub(super) async fn apply_truncate(
-    writer: &mut Writer<'_>,
-    at: Checkpoint,
-    message: &[u8],
-) -> Result<(), Abort> {
-    let message = Truncate::decode(message).map_err(|_| MalformedBatch)?;
-    writer.open();
-    let mut tables = Vec::new();
-    for Relation { schema, table } in &message.relations {
-        if schema == "pgcapture" {
-            continue;
-        }
-        writer.flush_and_wait().await?;
-        match writer.session.describe(schema, table).await? {
-            Some(known) => {
-                let name = TableName {
-                    schema: schema.clone(),
-                    table: table.clone(),
-                };
-                Box::pin(writer.session.before_truncate(&name)).await?;
-                writer.session.mute(schema, table);
-                tables.push(known);
-            }
-            None => {
-                let name = format!("{schema}.{table}");
-                writer
-                    .handle_conflict(
-                        at,
-                        "TRUNCATE",
-                        name,
-                        ConflictKind::SchemaMismatch(SchemaMismatch::TableMissing),
-                    )
-                    .await?;
-            }
-        }
-    }
-    if tables.is_empty() {
-        return Ok(());
-    }
-    let names: Vec<_> = tables
-        .iter()
-        .map(|it| format!("{}.{}", it.schema, it.name))
-        .collect();
-    let tables: Vec<_> = tables.iter().collect();
-    writer.session.run(SAVEPOINT);
-    // The source truncated every table that references these tables, but lists only the published
-    // ones. Use `CASCADE` only on a complete copy, where the referencing tables are known to come
-    // from the source.
-    let cascade = if writer.options.is_full_copy() {
-        " CASCADE"
-    } else {
-        ""
-    };
-    writer
-        .session
-        .run(&(truncate(&tables, message.restart_identity) + cascade));
-    match writer.session.sync().await {
-        Ok(()) => {
-            writer.session.run(RELEASE_SAVEPOINT);
-            Ok(())
-        }
-        Err(PipelineError::Rejected(error)) => {
-            let what = redacted(&*into_data_error(error)?);
-            writer.roll_back_to_savepoint();
-            writer
-                .handle_conflict(
-                    at,
-                    "TRUNCATE",
-                    names.join(", "),
-                    ConflictKind::Rejected { what },
-                )
-                .await
-        }
-        Err(PipelineError::Connection(error)) => Err(error.into()),
-        Err(PipelineError::RowCountMismatch { .. }) => Ok(()),
     }
 }

@@ -20,6 +20,8 @@ mod privileges;
 
 pub(super) mod readers;
 
+mod referencing;
+
 mod replay;
 
 mod shadowing;

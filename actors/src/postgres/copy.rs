@@ -21,6 +21,8 @@ mod programs;
 mod refresh;
 mod resume;
 mod rows;
+mod selected;
+
 mod snapshot;
 pub(super) mod superuser_code;
 mod tables;

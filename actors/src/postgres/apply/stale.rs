@@ -5,14 +5,17 @@
 //! due for copying.
 
 use pgcapture_engine::{
-    apply::ddl::Context, codes::initial_copy::SUPERUSER_CODE, dump::TableName, lsn::Lsn,
+    apply::ddl::Context,
+    codes::{apply::RECOPY_REJECTED, initial_copy::SUPERUSER_CODE},
+    dump::TableName,
+    lsn::Lsn,
     tables::coverage::sql_name,
 };
 
 use super::Session;
 use crate::postgres::{
     Config, Connection, PgError, Row,
-    copy::{ALL_PAGES, CopyError, Plan, Snapshot, copy_pages},
+    copy::{ALL_PAGES, CopyError, CopyTable, Plan, Snapshot, copy_pages},
     guard::{UNSAFE, delete_sql},
 };
 
@@ -21,8 +24,8 @@ const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.stale_tables (relid oi
 /// Removes dropped tables from the list, and selects the tables that are due for copying.
 const DUE: &str = "WITH dropped AS (\
       DELETE FROM pgcapture.stale_tables WHERE NOT EXISTS (SELECT FROM pg_class WHERE oid = relid)) \
-     SELECT relid, nspname, relname FROM pgcapture.stale_tables JOIN pg_class c ON c.oid = relid \
-     JOIN pg_namespace n ON n.oid = relnamespace WHERE is_due";
+     SELECT relid, nspname, relname, relkind = 'p' AS is_partitioned \
+     FROM pgcapture.stale_tables JOIN pg_class c ON c.oid = relid JOIN pg_namespace n ON n.oid = relnamespace WHERE is_due";
 
 /// A snapshot of the source from which stale tables are copied.
 #[derive(Debug)]
@@ -63,22 +66,23 @@ impl Refill {
 const HEAPS: &str = "SELECT oid FROM pg_class WHERE oid = to_regclass($1) AND relkind = 'r' \
      UNION SELECT relid FROM pg_partition_tree(to_regclass($1)) WHERE isleaf";
 
-/// Marks a table as stale, and returns whether it has any heap. A table that is already due for
-/// copying stays due.
+/// Marks a table as stale, and returns whether it exists. A table that is already due for copying
+/// stays due. A partitioned table is listed beside its partitions, because the source may have more.
 pub(super) async fn mark(
     connection: &mut Connection,
     table: &TableName,
     is_due: bool,
 ) -> Result<bool, PgError> {
     let sql = format!(
-        "INSERT INTO pgcapture.stale_tables AS s SELECT oid, $2 FROM ({HEAPS}) heaps \
+        "INSERT INTO pgcapture.stale_tables AS s SELECT oid, $2 FROM ({HEAPS} \
+          UNION SELECT oid FROM pg_class WHERE oid = to_regclass($1) AND relkind = 'p' AND $2) marked \
          ON CONFLICT (relid) DO UPDATE SET is_due = s.is_due OR excluded.is_due RETURNING relid"
     );
     let marked = connection.query(&sql, &[&sql_name(table), &is_due]).await?;
     Ok(!marked.is_empty())
 }
 
-fn table_name(row: &Row) -> Result<TableName, PgError> {
+pub(super) fn table_name(row: &Row) -> Result<TableName, PgError> {
     Ok(TableName {
         schema: row.get("nspname")?,
         table: row.get("relname")?,
@@ -172,11 +176,42 @@ impl Session {
         self.connection.query_value(&sql, &[&sql_name(table)]).await
     }
 
+    /// Replaces each partitioned table that is due with the partitions that it has on the source. Stops
+    /// at a partition that the replica lacks, and returns it.
+    async fn mark_partitions<'p>(
+        &mut self,
+        plan: &'p Plan,
+    ) -> Result<Option<&'p CopyTable>, PgError> {
+        for row in self.connection.query(DUE, &[]).await? {
+            if !row.get::<bool>("is_partitioned")? {
+                continue;
+            }
+            let (relid, name) = (row.get::<u32>("relid")?, table_name(&row)?);
+            for partition in plan.tables.iter().filter(|it| it.published_as == name) {
+                if !mark(&mut self.connection, &partition.name, true).await? {
+                    return Ok(Some(partition));
+                }
+            }
+            let sql = "DELETE FROM pgcapture.stale_tables WHERE relid = $1";
+            self.connection.execute(sql, &[&relid]).await?;
+        }
+        Ok(None)
+    }
+
     /// Replaces the rows of every table that is due, using one transaction per table. The database
     /// must contain exactly the transactions committed before the snapshot. Invalidates every
     /// table's guard.
     pub(crate) async fn refill(&mut self, mut from: Refill) -> Result<(), CopyError> {
         let writing = || CopyError::on_target("copy a table again");
+        if let Some(missing) = self.mark_partitions(&from.plan).await.map_err(writing())? {
+            return Err(CopyError::Check {
+                error_code: &RECOPY_REJECTED,
+                what: format!(
+                    "the replica lacks the partition {} of {}",
+                    missing.name, missing.published_as
+                ),
+            });
+        }
         for row in self.connection.query(DUE, &[]).await.map_err(writing())? {
             let relid: u32 = row.get("relid").map_err(writing())?;
             let name = table_name(&row).map_err(writing())?;

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use pgcapture_engine::codes::{ErrorCode, initial_copy as codes, node};
+use pgcapture_engine::codes::{ErrorCode, apply::RECOPY_REJECTED, initial_copy as codes, node};
 
 use crate::postgres::PgError;
 
@@ -78,7 +78,7 @@ impl CopyError {
         // The server reports a binary value of the wrong type as a protocol violation.
         const SQLSTATES: [&str; 5] = ["22", "23", "42703", "42804", "08P01"];
         let Self::Target { source, .. } = self else {
-            return false;
+            return self.error_code().code == RECOPY_REJECTED.code;
         };
         let error = source.server_error();
         error.is_some_and(|error| SQLSTATES.iter().any(|it| error.sqlstate.starts_with(it)))

@@ -9,7 +9,7 @@ use pgcapture_engine::{
     },
 };
 
-use super::CopyError;
+use super::{CopyError, selected::selected_tables};
 use crate::postgres::{
     Connection, PgError, Row,
     catalog::{is_bound_to_database, publication_tables},
@@ -42,6 +42,8 @@ pub struct CopyTable {
     /// The name on both the source and the replica.
     pub name: TableName,
     pub size: TableSize,
+    /// The table itself, or the partitioned table under whose name it is published.
+    pub(in crate::postgres) published_as: TableName,
     pub(super) oid: u32,
     /// The quoted, comma-separated columns to copy. Excludes generated columns, which the replica
     /// computes.
@@ -187,6 +189,8 @@ pub struct Plan {
     pub unreadable: Vec<String>,
     /// Restore everything that `pg_dump` finds, not only `needed`.
     pub is_whole: bool,
+    /// Whether the replica will replay the DDL that our event triggers record.
+    pub(super) replays_ddl: bool,
     /// Tablespaces of the source in which the replica cannot create objects.
     pub(super) missing_tablespaces: Vec<String>,
     /// Whether to copy security labels. Requires all their providers on the replica.
@@ -204,7 +208,16 @@ impl Plan {
         let mut plan = Self::default();
         let roots = plan.add_tables(source, publication, wanted).await;
         let roots = roots.map_err(CopyError::on_source("list the captured tables"))?;
-        let needed = plan.add_needed(source, &roots).await;
+        let mut selected = Vec::new();
+        if wanted.is_empty() {
+            let found = selected_tables(source, publication).await;
+            let found = found.map_err(CopyError::on_source(
+                "list the tables that may become captured",
+            ))?;
+            plan.replays_ddl = found.is_some();
+            selected.extend(found.into_iter().flatten());
+        }
+        let needed = plan.add_needed(source, &roots, &selected).await;
         needed.map_err(CopyError::on_source(
             "find the dependencies of the captured tables",
         ))?;
@@ -241,8 +254,13 @@ impl Plan {
         Ok(roots)
     }
 
-    async fn add_needed(&mut self, source: &mut Connection, roots: &[u32]) -> Result<(), PgError> {
-        for row in source.query(NEEDED, &[&roots]).await? {
+    async fn add_needed(
+        &mut self,
+        source: &mut Connection,
+        roots: &[u32],
+        selected: &[u32],
+    ) -> Result<(), PgError> {
+        for row in source.query(NEEDED, &[&roots, &selected]).await? {
             match row.get::<Option<String>>("kind")?.as_deref() {
                 Some("schema") => self.schemas.push(row.get("name")?),
                 Some("extension") => self.extensions.push(row.get("name")?),
@@ -320,6 +338,10 @@ fn table(row: &Row) -> Result<CopyTable, PgError> {
             schema: row.get("schema")?,
             table: row.get("name")?,
         },
+        published_as: TableName {
+            schema: row.get("published_schema")?,
+            table: row.get("published_name")?,
+        },
         size: TableSize {
             pages: row.get("pages")?,
             bytes: row.get("bytes")?,
@@ -332,15 +354,15 @@ fn table(row: &Row) -> Result<CopyTable, PgError> {
     })
 }
 
-/// Follows `pg_depend` from the tables in `$1` to all their dependencies. Includes the separate
+/// Follows `pg_depend` from the tables in `$1` and `$2` to all their dependencies. Includes the separate
 /// objects that belong to a table: defaults, constraints, indexes, sequences and statistics. A
-/// foreign key is included only if both tables are copied. Triggers, rules and policies are
-/// skipped, because only the applier writes to the replica.
+/// foreign key is included only if it references one of `$1`, whose rows are copied. Triggers, rules and
+/// policies are skipped, because only the applier writes to the replica.
 const NEEDED: &str = "WITH RECURSIVE copied (oid) AS MATERIALIZED (\
        SELECT unnest($1) UNION SELECT relid FROM unnest($1) r (oid) \
        CROSS JOIN LATERAL pg_partition_ancestors(r.oid)), \
      need (classid, objid) AS (\
-       SELECT 'pg_class'::regclass::oid, oid FROM copied \
+       SELECT 'pg_class'::regclass::oid, oid FROM (TABLE copied UNION SELECT unnest($2)) roots \
        UNION SELECT x.classid, x.objid FROM need n CROSS JOIN LATERAL (\
          SELECT d.refclassid, d.refobjid FROM pg_depend d \
          WHERE d.classid = n.classid AND d.objid = n.objid AND d.refobjid >= 16384 \

@@ -217,9 +217,9 @@ impl Target {
     }
 
     /// Transfers the copied objects to the `pgcapture_replay` role. This is done only if a
-    /// superuser owns them in place of the source's roles, and a table contains code chosen by such
-    /// a role or the restore `has_guarded_entries`. The check runs on the source, because the
-    /// replica has no indexes yet.
+    /// superuser owns them in place of the source's roles, and if DDL will be replayed, a table contains
+    /// code chosen by such a role, or the restore `has_guarded_entries`. The check for code runs on the
+    /// source, because the replica has no indexes yet.
     pub async fn transfer_to_replay_role(
         &mut self,
         source: &mut Connection,
@@ -238,7 +238,7 @@ impl Target {
             let exposure = found.get(&table.oid);
             exposure.is_some_and(|exposure| exposure.has_code(|it| table.omits(it)))
         };
-        if !has_guarded_entries && !plan.tables.iter().any(has_code) {
+        if !plan.replays_ddl && !has_guarded_entries && !plan.tables.iter().any(has_code) {
             return Ok(());
         }
         // Transfer all objects, because a function may call others by name, and those may be

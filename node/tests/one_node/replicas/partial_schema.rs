@@ -189,3 +189,47 @@ async fn a_setting_that_the_replica_lacks_halts_only_ddl_that_depends_on_it() ->
     }
     pair.until_applied().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_table_is_replicated_once_it_has_a_key_on_each_major() -> Result<()> {
+    let schema = format!(
+        "{DONE}; CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app; SET ROLE app; \
+         CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE keyless (id int REFERENCES t); CREATE TABLE excluded (id int)"
+    );
+    let pair = Pair::of(&schema, "--exclude public.excluded").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    pair.follow("").await?;
+    assert_eq!(replica.value("SELECT to_regclass('excluded')").await?, "");
+    let migration = "SET ROLE app; ALTER TABLE t RENAME TO u; TRUNCATE u CASCADE; DROP TABLE excluded; \
+         INSERT INTO u VALUES (1); INSERT INTO keyless VALUES (1); ALTER TABLE keyless ADD PRIMARY KEY (id)";
+    source.sql(migration).await?;
+    pair.until_equal().await?;
+
+    replica
+        .sql("CREATE TABLE own (id int REFERENCES u); INSERT INTO own VALUES (1)")
+        .await?;
+    source.sql("TRUNCATE u CASCADE").await?;
+    pair.until("halted", "cannot truncate a table referenced")
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_partition_of_a_newly_captured_table_halts_the_replica() -> Result<()> {
+    let partition = "CREATE TABLE rest PARTITION OF t DEFAULT";
+    let schema = format!(
+        "{DONE}; CREATE TABLE t (id int) PARTITION BY LIST (id); CREATE TABLE one PARTITION OF t FOR VALUES IN (1); \
+         {partition}; INSERT INTO t VALUES (1), (2)"
+    );
+    let pair = Pair::of(&schema, "").await?;
+    pair.follow("").await?;
+    pair.replica.sql("DROP TABLE rest").await?;
+    pair.harness
+        .server
+        .sql("ALTER TABLE t ADD PRIMARY KEY (id)")
+        .await?;
+    pair.until("halted", "lacks the partition public.rest")
+        .await?;
+    pair.replica.sql(partition).await?;
+    pair.harness.node.run("replica resume r1").await?;
+    pair.until_equal().await
+}
