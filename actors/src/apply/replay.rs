@@ -12,7 +12,7 @@ use pgcapture_engine::{
         effects::{DroppedObject, Effects, Object},
         fallback::{Fallback, FallbackContext, is_transient, is_undefined},
         grants::without_grants,
-        partial_schema::{adapt_alter_table, create_schemas_sql, may_omit, only_affects_hooks},
+        partial_schema::{adapt_alter_table, create_schemas_sql, is_dispensable, may_omit},
         renames::Rename,
         role_clause::only_sets_role,
     },
@@ -64,6 +64,8 @@ struct Attempt {
     context: Context,
     /// The names to check before the statement runs; see [`Effects::shadowing`].
     shadowing: Option<String>,
+    /// The objects that must exist afterwards; see [`Effects::uses`].
+    uses: Option<serde_json::Value>,
     /// Whether to empty the stale tables before the statement runs.
     empties_stale: bool,
     /// Tables to mark as stale before the statement runs.
@@ -158,7 +160,7 @@ impl Writer<'_> {
                 || statement.effects.is_none() && tag.ends_with(" EXTENSION"),
             names_drops: statement.drops.is_some(),
             only_sets_role: only_sets_role(statement.sql),
-            is_unneeded: !self.options.has_owners && only_affects_hooks(tag, statement.sql),
+            is_unneeded: !self.options.has_owners && is_dispensable(tag, statement.sql),
             ..self.circumstances(tag)
         };
         self.begin_ddl().await?;
@@ -168,6 +170,7 @@ impl Writer<'_> {
         let mut attempt = first_attempt(statement, &circumstances);
         if let Some(effects) = statement.effects.filter(|_| !self.options.has_owners) {
             attempt.shadowing.clone_from(&effects.shadowing);
+            attempt.uses.clone_from(&effects.uses);
             // A schema that seems to be missing may exist under a new name.
             if !self.concurrent_renames(statement).any(Rename::is_of_schema) {
                 let schemas = create_schemas_sql(tag, statement.sql, effects);
@@ -198,7 +201,7 @@ impl Writer<'_> {
     /// and does not need them.
     async fn lacks_objects(&mut self, statement: &Statement<'_>) -> Result<bool, Abort> {
         let effects = statement.effects.filter(|_| !self.options.has_owners);
-        match effects.filter(|it| may_omit(statement.tag) && !it.objects.is_empty()) {
+        match effects.filter(|it| may_omit(statement.tag, it)) {
             Some(effects) => Ok(!self.session.has_any(&effects.objects).await?),
             None => Ok(false),
         }
@@ -477,7 +480,10 @@ impl Writer<'_> {
             Some(&attempt.context),
             attempt.is_unrestricted,
         );
-        let result = result.await;
+        let mut result = result.await;
+        if let Some(uses) = attempt.uses.as_ref().filter(|_| result.is_ok()) {
+            result = self.session.check_used(uses).await.and(result);
+        }
         self.undo_if_rejected(result).await
     }
 

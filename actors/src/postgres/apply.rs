@@ -24,7 +24,7 @@ mod referencing;
 
 mod replay;
 
-mod shadowing;
+mod resolution;
 
 mod stale;
 

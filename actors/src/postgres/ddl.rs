@@ -43,7 +43,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
         include_str!("ddl/install.sql"),
         include_str!("ddl/record.sql"),
         include_str!("ddl/corrections.sql"),
-        include_str!("ddl/shadowing.sql"),
+        include_str!("ddl/resolution.sql"),
         include_str!("ddl/owners.sql"),
         include_str!("ddl/spares.sql"),
         include_str!("ddl/waits.sql"),

@@ -33,6 +33,10 @@ pub struct Effects {
     pub objects: Vec<Object>,
     /// The statement's unqualified names that several schemas of the search path have, as a JSON array.
     pub shadowing: Option<String>,
+    /// The objects that the statement's definitions depend on, as rows of `pg_identify_object_as_address`.
+    pub uses: Option<serde_json::Value>,
+    /// Whether the statement has created a table that the patterns of every source leave out.
+    pub is_unselected: bool,
     /// Statements to run first, for example to free a constraint name that only the replica uses.
     pub preparations: Option<String>,
     /// Statements to run afterwards, for example to replace `'now'` with the value that it had on

@@ -8,30 +8,34 @@ use super::{
 };
 use crate::tables::coverage::quote_ident;
 
-/// Returns whether a statement only affects triggers, rules or policies, which the initial copy omits.
+/// Returns whether a replica can omit a statement that has failed for a missing object. That is so if the
+/// statement only affects triggers, rules or policies, or if only its own target can be the missing object.
 #[must_use]
-pub fn only_affects_hooks(tag: &str, sql: &str) -> bool {
-    if tag != "ALTER TABLE" {
-        return matches!(
-            tag.split_once(' '),
-            Some(("CREATE" | "ALTER", "TRIGGER" | "RULE" | "POLICY"))
-        );
-    }
+pub fn is_dispensable(tag: &str, sql: &str) -> bool {
     let tokens = upper_tokens(sql);
     let tokens = Vec::from_iter(tokens.iter().map(String::as_str));
-    tokens.split(|it| *it == ",").all(|action| {
+    let is_simple = |action: &[&str]| {
         matches!(
             action,
             [.., "ENABLE" | "DISABLE", "TRIGGER" | "RULE", _]
                 | [.., "ENABLE", "ALWAYS" | "REPLICA", "TRIGGER" | "RULE", _]
-        )
-    })
+                | [.., "RENAME" | "OWNER", "TO", _]
+                | [.., "VALIDATE", "CONSTRAINT", _]
+                | [.., "RENAME", "CONSTRAINT", _, "TO", _]
+        ) || action.windows(2).any(|it| it == ["ALTER", "CONSTRAINT"])
+    };
+    match tag.split_once(' ') {
+        Some(("CREATE" | "ALTER", "TRIGGER" | "RULE" | "POLICY")) => true,
+        Some(("ALTER", _)) => tokens.split(|it| *it == ",").all(is_simple),
+        _ => false,
+    }
 }
 
 /// Returns whether a replica can do without a statement if it has none of the statement's objects.
 #[must_use]
-pub fn may_omit(tag: &str) -> bool {
-    !matches!(tag, "CREATE TABLE" | "CREATE SCHEMA")
+pub fn may_omit(tag: &str, effects: &Effects) -> bool {
+    let may_be_captured = matches!(tag, "CREATE TABLE" | "CREATE SCHEMA") && !effects.is_unselected;
+    !effects.objects.is_empty() && !may_be_captured
 }
 
 /// Rewrites an `ALTER TABLE` to accept a missing constraint, such as a foreign key to a table that is not
@@ -80,13 +84,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_statement_with_any_other_action_affects_more_than_hooks() {
-        let alter =
-            |actions| only_affects_hooks("ALTER TABLE", &format!("alter table t {actions}"));
+    fn a_statement_with_any_other_action_is_not_dispensable() {
+        let alter = |actions| is_dispensable("ALTER TABLE", &format!("alter table t {actions}"));
         assert!(alter("disable trigger \"a, b\", ENABLE ALWAYS RULE r"));
         assert!(!alter("DISABLE TRIGGER a, ADD v missing_type"));
         assert!(!alter("ADD trigger missing_type"));
-        assert!(!only_affects_hooks("CREATE INDEX", ""));
+        assert!(!is_dispensable("CREATE INDEX", ""));
     }
 
     #[test]

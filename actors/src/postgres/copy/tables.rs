@@ -208,19 +208,16 @@ impl Plan {
         let mut plan = Self::default();
         let roots = plan.add_tables(source, publication, wanted).await;
         let roots = roots.map_err(CopyError::on_source("list the captured tables"))?;
-        let mut selected = Vec::new();
-        if wanted.is_empty() {
-            let found = selected_tables(source, publication).await;
-            let found = found.map_err(CopyError::on_source(
-                "list the tables that may become captured",
-            ))?;
-            plan.replays_ddl = found.is_some();
-            selected.extend(found.into_iter().flatten());
-        }
-        let needed = plan.add_needed(source, &roots, &selected).await;
+        let needed = plan.add_needed(source, &roots, &[]).await;
         needed.map_err(CopyError::on_source(
             "find the dependencies of the captured tables",
         ))?;
+        if wanted.is_empty() {
+            let added = plan.add_selected(source, publication, &roots).await;
+            added.map_err(CopyError::on_source(
+                "list the tables that may become captured",
+            ))?;
+        }
         plan.unreadable = source
             .query_column(UNREADABLE, &[])
             .await
@@ -254,6 +251,27 @@ impl Plan {
         Ok(roots)
     }
 
+    /// Adds the definitions of the tables that match the source's patterns and are not among `roots`.
+    async fn add_selected(
+        &mut self,
+        source: &mut Connection,
+        publication: &str,
+        roots: &[u32],
+    ) -> Result<(), PgError> {
+        let Some(mut selected) = selected_tables(source, publication).await? else {
+            return Ok(());
+        };
+        self.replays_ddl = true;
+        selected.retain(|it| !roots.contains(it));
+        if !selected.is_empty() {
+            let count = self.sequences.len();
+            self.add_needed(source, roots, &selected).await?;
+            // The role may lack access to their sequences. Readable ones are advanced after the copy.
+            self.sequences.truncate(count);
+        }
+        Ok(())
+    }
+
     async fn add_needed(
         &mut self,
         source: &mut Connection,
@@ -261,6 +279,10 @@ impl Plan {
         selected: &[u32],
     ) -> Result<(), PgError> {
         for row in source.query(NEEDED, &[&roots, &selected]).await? {
+            let object = (row.get("classid")?, row.get("objid")?);
+            if !self.needed.objects.insert(object) {
+                continue;
+            }
             match row.get::<Option<String>>("kind")?.as_deref() {
                 Some("schema") => self.schemas.push(row.get("name")?),
                 Some("extension") => self.extensions.push(row.get("name")?),
@@ -279,8 +301,6 @@ impl Plan {
                 }
                 None => {}
             }
-            let object = (row.get("classid")?, row.get("objid")?);
-            self.needed.objects.insert(object);
         }
         Ok(())
     }

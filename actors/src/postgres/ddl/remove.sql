@@ -13,7 +13,7 @@ BEGIN
     -- With those of earlier releases.
     ours := ARRAY(SELECT p.oid FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace
         WHERE nspname = 'pgcapture' AND proname IN (
-            'accepts_updates', 'add_table', 'after_table', 'await_granted_tables', 'await_node', 'await_publication',
+            'accepts_updates', 'add_table', 'after_table', 'are_unselected', 'await_granted_tables', 'await_node', 'await_publication',
             'awaits_ancestor', 'before_ddl', 'block_grants', 'call_stack', 'callers_publication', 'check_files',
             'check_operations', 'check_owners', 'column_types', 'default_privileges', 'delete_membership',
             'detach_correction', 'detach_once', 'detach_preparation', 'detached_partition', 'dropped_objects',
@@ -30,7 +30,7 @@ BEGIN
             'report_failure', 'report_made', 'report_stale', 'republish_table', 'resume_table', 'revoked_tables',
             'run_own', 'running_statement', 'runs_script', 'set_patterns', 'settings_preparation', 'shadowing_setting', 'spares',
             'statement_of_function', 'suspend_table', 'table_schemas', 'take_over', 'tell_of_altered_table',
-            'tell_of_table', 'touched_objects', 'unpublish_tables', 'update_readers', 'usable_spares', 'waiting_tables',
+            'tell_of_table', 'touched_objects', 'unpublish_tables', 'update_readers', 'usable_spares', 'used_objects', 'waiting_tables',
             'watch_tables', 'with_ancestors', 'without_temporary', 'without_temporary_like', 'write_notice', 'write_row'));
     FOR made IN SELECT evtname FROM pg_event_trigger WHERE evtfoid = ANY (ours) LOOP
         EXECUTE format('DROP EVENT TRIGGER %I', made);

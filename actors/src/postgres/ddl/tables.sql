@@ -129,6 +129,16 @@ BEGIN
 END
 $function$;
 
+-- In ddl_command_end: tells whether the patterns of every source leave out the statement's tables.
+CREATE OR REPLACE FUNCTION pgcapture.are_unselected()
+RETURNS boolean LANGUAGE plpgsql AS $function$
+BEGIN
+    RETURN NOT EXISTS (SELECT FROM pg_event_trigger_ddl_commands(), pg_publication p WHERE object_type = 'table'
+        AND (puballtables OR p.oid IN (SELECT prpubid FROM pg_publication_rel WHERE prrelid = 'pgcapture.ddl_logs'::regclass))
+        AND (p.oid NOT IN (SELECT publication FROM pgcapture.ddl_patterns) OR pgcapture.is_selected(objid, p.oid)));
+END
+$function$;
+
 -- Tells whether the node may publish a partition as part of a table above it, which it does if that table is selected and
 -- has a key. If the node has published other partitions of that table instead, it has decided against that.
 CREATE OR REPLACE FUNCTION pgcapture.awaits_ancestor(id oid, wanting oid)

@@ -1,9 +1,25 @@
-//! Checks that the unqualified names of a replayed statement mean the same objects as on the source.
+//! Checks that the names in a replayed statement mean the same objects as on the source.
+
+use serde_json::Value;
 
 use super::Session;
 use crate::postgres::{PgError, ddl::NAMED, quote_literal};
 
 impl Session {
+    /// `addresses` is [`Effects::uses`](pgcapture_engine::apply::effects::Effects::uses).
+    ///
+    /// # Errors
+    ///
+    /// The server's error for the first object that does not exist.
+    pub(crate) async fn check_used(&mut self, addresses: &Value) -> Result<(), PgError> {
+        let sql = "SELECT count(pg_get_object_address(type, object_names, coalesce(object_args, '{}'))) \
+             FROM jsonb_to_recordset($1::jsonb) a (type text, object_names text[], object_args text[])";
+        self.connection
+            .query(sql, &[&addresses.to_string()])
+            .await
+            .map(drop)
+    }
+
     /// `names` is [`Effects::shadowing`](pgcapture_engine::apply::effects::Effects::shadowing).
     ///
     /// # Errors
