@@ -207,7 +207,22 @@ impl Writer<'_> {
         }
     }
 
-    fn log_omitted(&self, statement: &Statement<'_>) {
+    fn log_fallback(&self, statement: &Statement<'_>, error: &ServerError, fallback: Fallback) {
+        let reason = redacted(error);
+        if fallback == Fallback::Skip {
+            self.log_omitted(statement, &reason);
+        } else {
+            debug!(
+                log = self.options.id,
+                tag = statement.tag,
+                error = reason,
+                ?fallback,
+                "the replica rejected a DDL statement"
+            );
+        }
+    }
+
+    fn log_omitted(&self, statement: &Statement<'_>, reason: &str) {
         let objects = statement.effects.map_or(&[][..], |it| &it.objects);
         info!(
             log = self.options.id,
@@ -217,7 +232,8 @@ impl Writer<'_> {
                     .iter()
                     .map(|it| format!("{}.{}", it.schema, it.name))
             ),
-            "omitted a DDL statement that a replica without the whole schema does not need"
+            reason,
+            "omitted a DDL statement on a replica without the whole schema"
         );
     }
 
@@ -257,13 +273,7 @@ impl Writer<'_> {
                     .await?;
                 return Ok(Vec::new());
             };
-            debug!(
-                log = self.options.id,
-                tag,
-                error = redacted(&error),
-                ?fallback,
-                "the replica rejected a DDL statement"
-            );
+            self.log_fallback(statement, &error, fallback);
             tried.push(fallback);
             match fallback {
                 Fallback::EmptyStaleTables => attempt.empties_stale = true,
@@ -286,15 +296,12 @@ impl Writer<'_> {
                 }
                 Fallback::DropByName => attempt = drop_by_name(statement),
                 Fallback::WithoutData => attempt.sql = without_data(statement.sql),
-                Fallback::Skip => {
-                    self.log_omitted(statement);
-                    return Ok(Vec::new());
-                }
+                Fallback::Skip => return Ok(Vec::new()),
             }
         };
         // The search path may have led to an object that only the replica has.
         if rename_count == 0 && self.lacks_objects(statement).await? {
-            self.log_omitted(statement);
+            self.log_omitted(statement, "it would alter another object");
             self.undo().await?;
             return Ok(Vec::new());
         }

@@ -76,8 +76,9 @@ END
 $function$;
 
 -- PostgreSQL numbers generated index names (t_id_idx, t_id_idx1) in the order in which the original indexes were created.
--- The initial copy and REINDEX CONCURRENTLY change that order. Returns the statement that swaps the new indexes' names
--- until they match the source's, or NULL if no name is numbered.
+-- The initial copy and REINDEX CONCURRENTLY change that order. A copied index is also named after the original's columns
+-- as they were called when that was created. Returns the statement that gives the new indexes the source's names, or NULL
+-- if they cannot differ.
 --
 -- An index is identified by the topmost index that it is attached to, or else by its definition. If a name cannot be
 -- corrected, the fingerprint or `verify` reports it.
@@ -100,7 +101,8 @@ BEGIN
     SELECT array_agg(indexrelid) INTO indexes
     FROM tree JOIN pg_index i ON indrelid = relid JOIN pg_class c ON c.oid = indexrelid
     WHERE relpersistence <> 't' AND pgcapture.is_own_write(c.xmin)
-    HAVING count(*) > 1 AND bool_or(relname ~ '_(idx|key|excl)[0-9]+$');
+    HAVING CASE WHEN changes_type THEN count(*) > 1 AND bool_or(relname ~ '_(idx|key|excl)[0-9]+$')
+        ELSE NOT bool_and(indisprimary) END;
     IF indexes IS NULL THEN
         RETURN NULL;
     END IF;
@@ -116,10 +118,16 @@ BEGIN
             SELECT string_agg(format('ALTER INDEX %%s.%%I RENAME TO %%I; ', schema, actual.name, spare), '')
                 || string_agg(format('ALTER INDEX %%s.%%I RENAME TO %%I; ', schema, spare, wanted.name), '')
             INTO renames FROM (%s) actual JOIN wanted USING (relation, origin, rank),
-            LATERAL (SELECT 'pgcapture_' || holder) c (spare) WHERE actual.name <> wanted.name AND holder IS NOT NULL;
+            LATERAL (SELECT 'pgcapture_' || to_regclass(schema || '.' || quote_ident(actual.name))::oid) c (spare)
+            WHERE actual.name <> wanted.name;
             EXECUTE coalesce(renames, '');
         EXCEPTION WHEN duplicate_table OR duplicate_object OR insufficient_privilege THEN NULL;
-        END$block$, wanted, format(describe, 'ARRAY(SELECT holder FROM wanted)')));
+        END$block$, wanted, format(describe, format($candidates$ARRAY(SELECT holder FROM wanted
+            UNION SELECT indexrelid FROM wanted JOIN pg_index ON indrelid = to_regclass(relation)
+            JOIN pg_class c ON c.oid = indexrelid WHERE holder IS NULL AND relname <> ALL (%L::name[])
+            AND age(c.xmin) <= age(pg_current_xact_id()::xid))$candidates$,
+            ARRAY(SELECT relname FROM pg_index JOIN pg_class ON oid = indexrelid
+                WHERE indrelid IN (SELECT indrelid FROM pg_index WHERE indexrelid = ANY (indexes)))))));
 END
 $function$;
 
@@ -281,8 +289,10 @@ BEGIN
     IF words ~* '[[:<:]]drop[[:space:]]+not[[:space:]]+null[[:>:]]' THEN
         corrections := corrections || pgcapture.not_null_correction();
     END IF;
-    IF words ~* '[[:<:]](partition[[:space:]]+of|attach|including|type)[[:>:]]' THEN
-        corrections := corrections || pgcapture.index_names_correction(words ~* '[[:<:]]type[[:>:]]');
+    IF words ~* '[[:<:]](partition[[:space:]]+of|attach|including)[[:>:]]' THEN
+        corrections := corrections || pgcapture.index_names_correction(false);
+    ELSIF words ~* '[[:<:]]type[[:>:]]' THEN
+        corrections := corrections || pgcapture.index_names_correction(true);
     END IF;
     IF tag = 'CREATE TABLE' AND words ~* '[[:<:]]including[[:space:]]+(all|indexes|statistics|comments)[[:>:]]' THEN
         corrections := corrections || pgcapture.like_correction();

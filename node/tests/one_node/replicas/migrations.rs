@@ -362,3 +362,19 @@ async fn indexes_that_are_built_at_once_keep_their_generated_names_on_each_major
     assert_eq!(pair.replica.sql(indexes).await?, source.sql(indexes).await?);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_of_an_index_on_a_renamed_column_get_the_sources_names_on_each_major() -> Result<()>
+{
+    let schema = "CREATE TABLE done (id int PRIMARY KEY); \
+         CREATE TABLE t (id int PRIMARY KEY, a int, UNIQUE (id, a)) PARTITION BY LIST (id); \
+         CREATE INDEX ON t (a); ALTER TABLE t RENAME a TO b";
+    let pair = Pair::of(schema, "").await?;
+    pair.follow("--whole-schema").await?;
+    let copies = "CREATE TABLE one PARTITION OF t FOR VALUES IN (1); CREATE TABLE same (LIKE t INCLUDING ALL); \
+         CREATE TABLE rest (LIKE t); ALTER TABLE t ATTACH PARTITION rest DEFAULT";
+    pair.harness.server.sql(copies).await?;
+    pair.until_applied().await?;
+    assert_eq!(pair.schema_differences().await?, [""; 0]);
+    Ok(())
+}
