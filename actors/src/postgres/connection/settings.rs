@@ -35,7 +35,7 @@ pub(super) const TEXT_FORMATS: [(&str, &str); 4] = [
 
 /// Disables timeouts that would cancel our statements, and pins defaults that would change their
 /// meaning. A caller that wants a timeout sets it after login.
-const PINNED_SETTINGS: [(&str, &str); 9] = [
+const PINNED_SETTINGS: [(&str, &str); 10] = [
     ("statement_timeout", "0"),
     ("lock_timeout", "0"),
     ("idle_in_transaction_session_timeout", "0"),
@@ -46,6 +46,8 @@ const PINNED_SETTINGS: [(&str, &str); 9] = [
     ("standard_conforming_strings", "on"),
     // The planner would otherwise evaluate the constant calls in a table's check constraints.
     ("constraint_exclusion", "off"),
+    // The planner overestimates catalog queries, and compiling takes longer than running them.
+    ("jit", "off"),
 ];
 
 /// Servers before version 17 would reject this setting in the startup message, so it is sent there
