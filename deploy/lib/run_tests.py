@@ -11,6 +11,7 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -25,6 +26,8 @@ SLOW_SECONDS = 120
 # A test is killed after this long. The tests' own timeouts are shorter, and give better messages.
 HUNG_SECONDS = 1500
 SLOWEST_LISTED = 25
+MEMORY_DIRECTORY = "/dev/shm"
+MEMORY_FREE_BYTES_MIN = 8 << 30
 # Tests with this suffix also run on the other major versions of PostgreSQL.
 EACH_MAJOR = "_on_each_major"
 
@@ -113,8 +116,8 @@ def plan(options: argparse.Namespace) -> list[Group]:
         tests = [test for test in list_tests(suite) if options.only in test]
         selected.append(Group(suite.name, suite, [t for t in tests if not any(skip in t for skip in options.skip)]))
     groups = divide(selected, options.groups)
-    # These groups take minutes. Start them halfway through the listed groups, so that shorter ones fill the last gaps.
-    at = sum("/" in group.name for group in groups) // 2
+    # These groups take about a minute. Start them before the unit tests, which are shorter and fill the last gaps.
+    at = next((index for index, group in enumerate(groups) if ":" in group.name), len(groups))
     groups[at:at] = [
         Group(f"{whole.name}@{label}", whole.suite, [t for t in whole.tests if EACH_MAJOR in t], (label, directory))
         for label, directory in options.also_on
@@ -290,6 +293,9 @@ def main() -> None:
     libraries = subprocess.check_output(["rustc", "--print", "target-libdir"], text=True).strip()
     variable = "DYLD_FALLBACK_LIBRARY_PATH" if sys.platform == "darwin" else "LD_LIBRARY_PATH"
     os.environ[variable] = os.pathsep.join(filter(None, [libraries, os.environ.get(variable)]))
+    # Each test copies and deletes a data directory with a thousand files, which costs less in memory.
+    if os.access(MEMORY_DIRECTORY, os.W_OK) and shutil.disk_usage(MEMORY_DIRECTORY).free >= MEMORY_FREE_BYTES_MIN:
+        os.environ.setdefault("PGCAPTURE_TEST_POSTGRES_DIR", MEMORY_DIRECTORY)
     groups = plan(options)
     if not groups:
         sys.exit("error: no test matches")

@@ -151,46 +151,42 @@ cargo_steps() {
         cargo doc --workspace --lib --no-deps --locked
 }
 
-# start_logged NAME COMMAND…: starts a job whose output is kept until `await_logged`.
-start_logged() {
-    start_job "${@:2}" >"$logs/$1" 2>&1
-    logged_jobs[$1]=$job
-}
-
-# await_logged NAME…: waits for these jobs and prints their output. Sets `has_failed` on a failure.
-await_logged() {
+# Runs the tests that are not written in Rust, side by side. Their clusters, Prometheus and Chromium use CPU time for as
+# long as they run, as Pulsar does in the Rust tests. The two sets therefore cost less one after the other.
+# Sets `has_failed` on a failure.
+installation_steps() {
     local name
-    for name in "$@"; do
-        await_job "${logged_jobs[$name]}" || has_failed=true
+    local -A started
+    start_job step "tests of the Python client" python_client_tests >"$logs/client" 2>&1
+    started[client]=$job
+    start_job step "tests of the alerts, the dashboard and the Helm chart" operations_tests >"$logs/operations" 2>&1
+    started[operations]=$job
+    start_job step "tests of the console" console_tests >"$logs/console" 2>&1
+    started[console]=$job
+    start_job step "tests of the packages" package_tests "$target/$profile/pgcapture" >"$logs/packages" 2>&1
+    started[packages]=$job
+    for name in client operations console packages; do
+        await_job "${started[$name]}" || has_failed=true
         cat "$logs/$name" >&2
     done
 }
 
-# Starts the tests that are not written in Rust. Returns when those with Prometheus and Kubernetes have ended, because
-# these servers use CPU time for as long as they run.
-start_installation_tests() {
-    start_logged client step "tests of the Python client" python_client_tests
-    start_logged operations step "tests of the alerts, the dashboard and the Helm chart" operations_tests
-    start_logged console step "tests of the console" console_tests
-    start_logged packages step "tests of the packages" package_tests "$target/$profile/pgcapture"
-    await_logged client operations
-}
-
-# test_steps OPTIONS…: runs the tests and `cargo_steps` side by side. Each runs to its end, even if another fails.
+# test_steps OPTIONS…: runs the tests and `cargo_steps` side by side. Both run to their end, even if the other fails.
 # Sets `has_failed` on a failure.
 test_steps() {
-    local bin other_majors=()
+    local bin other_majors=() cargo_job
     for bin in "${PGCAPTURE_PG_OLDER_BIN:-}" "${PGCAPTURE_PG_NEWER_BIN:-}"; do
         if [[ -n $bin ]]; then other_majors+=(--also-on "$(postgres_major "$bin")" "$bin"); fi
     done
-    start_logged cargo-steps cargo_steps
-    if ! $fast; then start_installation_tests; fi
+    start_job cargo_steps >"$logs/cargo-steps" 2>&1
+    cargo_job=$job
+    if ! $fast; then installation_steps; fi
     start_job step "tests: unit, property, contract, end to end, examples" \
         run_binaries tests --skip "$quickstart_test" "${other_majors[@]}" "$@"
     await_job "$job" || has_failed=true
     say "waiting for the steps that ran beside the tests; their output follows"
-    await_logged cargo-steps
-    if ! $fast; then await_logged console packages; fi
+    await_job "$cargo_job" || has_failed=true
+    cat "$logs/cargo-steps" >&2
 }
 
 # skipped_tests: prints a line for each test of each run that reported itself as skipped (deploy/harness/src/skip.rs).
@@ -245,7 +241,6 @@ report() {
 
 run_tests() {
     local majors=() fast=false has_failed=false left_out=() major job
-    local -A logged_jobs
     while (($# > 0)); do
         case $1 in
             --pg) IFS=, read -r -a majors <<<"${2:-}"; shift ;;

@@ -51,6 +51,9 @@ pub(crate) const USER: &str = "postgres";
 /// The name of the process and of its log file.
 const NAME: &str = "postgres";
 
+/// Environment variable with the directory that holds the servers' files instead of the temporary one.
+pub(crate) const PARENT_DIRECTORY: &str = "PGCAPTURE_TEST_POSTGRES_DIR";
+
 /// Default settings: listen on loopback, allow logical decoding and skip fsync. Written data
 /// survives a killed process, and does not need to survive a machine crash.
 const SETTINGS: [(&str, &str); 6] = [
@@ -206,13 +209,21 @@ impl ServerSetup {
         Ok(server)
     }
 
+    /// Creates a server's directory. It is removed on drop, unless [`Self::within`] has named its parent.
+    fn folder(&self) -> Result<Folder> {
+        match &self.within {
+            Some(parent) => Folder::within(Some(parent)),
+            None => Folder::new(std::env::var_os(PARENT_DIRECTORY).as_ref().map(Path::new)),
+        }
+    }
+
     /// Creates a server with its binaries and directory, but no data directory yet.
     fn create(self, port: Port) -> Result<Server> {
         let server = Server {
             process: None,
             programs: Programs::find(self.programs.as_deref())?,
             port,
-            folder: Folder::within(self.within.as_deref())?,
+            folder: self.folder()?,
             setup: self,
         };
         server.programs.chown(server.folder.path())?;

@@ -90,6 +90,8 @@ impl Shell {
         command.args(["-f", "-c", &format!("exec \"$0\" {line}")]);
         command.arg(&self.program).stdin(Stdio::null());
         let variables = self.variables.iter();
+        // Tests check what `pgcapture dev` leaves in `TMPDIR`, so its server must be there.
+        command.env_remove(crate::server::PARENT_DIRECTORY);
         command.envs(variables.map(|(name, value)| (name, value)));
         command.kill_on_drop(true);
         command

@@ -33,7 +33,7 @@ impl Server {
     /// Copies the data directory, including slots. The server is crashed for the copy and then
     /// restarted, so the copy is crash-consistent, like a disk snapshot.
     pub async fn copy_data(&mut self) -> Result<DataCopy> {
-        let folder = Folder::within(self.setup.within.as_deref())?;
+        let folder = self.setup.folder()?;
         self.stop(Stop::Immediate).await?;
         let to = folder.path().join("data");
         copy(&self.programs, self.data(), to, &[]).await?;

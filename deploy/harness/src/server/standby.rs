@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Context as _, Result};
 
 use super::{Server, USER};
-use crate::{folder::Folder, port::Port, wait::until};
+use crate::{port::Port, wait::until};
 
 /// The first major version that can synchronise logical slots to a standby.
 const FAILOVER_SLOTS_SINCE: u32 = 17;
@@ -23,7 +23,7 @@ impl Server {
             process: None,
             programs: self.programs.clone(),
             port: Port::reserve()?,
-            folder: Folder::within(self.setup.within.as_deref())?,
+            folder: self.setup.folder()?,
             setup: self.setup.clone(),
         };
         standby.programs.chown(standby.folder.path())?;
