@@ -119,15 +119,11 @@ pub(super) async fn inspect(
 ) -> Result<Vec<InspectedTable>, PgError> {
     let names = tables.iter().map(|name| quote_literal(&sql_name(name)));
     let names = format!("ARRAY[{}]", Vec::from_iter(names).join(", "));
-    // A simple query sends the setting in the same round trip and transaction.
-    let sql = format!(
-        "SET LOCAL jit = off; {}",
-        INSPECT
-            .replace("$unsafe", UNSAFE)
-            .replace("$has_owners", &has_owners.to_string())
-            .replace("$stand_in", &quote_literal(REPLAY_ROLE))
-            .replace("$tables", &names)
-    );
+    let sql = INSPECT
+        .replace("$unsafe", UNSAFE)
+        .replace("$has_owners", &has_owners.to_string())
+        .replace("$stand_in", &quote_literal(REPLAY_ROLE))
+        .replace("$tables", &names);
     connection
         .simple_query(&sql)
         .await?

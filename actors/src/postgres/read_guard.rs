@@ -143,7 +143,7 @@ pub(super) async fn inspect(wire: &mut Wire, table: u32) -> Result<Option<Planne
 
 async fn inspect_tables(wire: &mut Wire, tables: &str) -> Result<Vec<Row>, PgError> {
     let query = INSPECT.replace("$tables", tables);
-    wire.query(&format!("SET LOCAL jit = off;\n{query}")).await
+    wire.query(&query).await
 }
 
 /// Installs the readers that any table of the database needs now, and returns them. This is for a

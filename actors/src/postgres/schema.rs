@@ -21,7 +21,7 @@ const ENTRIES: &str = include_str!("schema/entries.sql");
 const SETTINGS: &str = "SET LOCAL search_path = pg_catalog, pg_temp; SET LOCAL quote_all_identifiers = on; \
      SET LOCAL standard_conforming_strings = on; SET LOCAL DateStyle = 'ISO, MDY'; \
      SET LOCAL IntervalStyle = postgres; SET LOCAL TimeZone = 'UTC'; SET LOCAL extra_float_digits = 3; \
-     SET LOCAL bytea_output = hex; SET LOCAL lc_monetary = 'C'; SET LOCAL jit = off; SET LOCAL lock_timeout = '500ms'";
+     SET LOCAL bytea_output = hex; SET LOCAL lc_monetary = 'C'; SET LOCAL lock_timeout = '500ms'";
 
 /// The tablespaces that an object can name. Objects in the database's default tablespace name none.
 const TABLESPACES: &str = "SELECT quote_ident(spcname) FROM pg_tablespace \

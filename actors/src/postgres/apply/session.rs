@@ -43,7 +43,7 @@ use crate::postgres::{
 /// rows it covers, and those rows are applied again.
 const APPLY_SETTINGS: &str = "SET session_replication_role = replica; SET synchronous_commit = off; \
      SET row_security = off; SET check_function_bodies = off; SET default_transaction_read_only = off; \
-     SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET jit = off; \
+     SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; \
      SET xmloption = content; SET search_path = pg_catalog, pg_temp; SET pgcapture.replaying = on";
 
 /// Planner settings that force key lookups, even if a table was small when the statement was

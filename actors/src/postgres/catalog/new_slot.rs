@@ -121,10 +121,10 @@ async fn create_without_ddl(
 ) -> Result<Option<Lsn>, PgError> {
     let version = connection.server_version();
     let fingerprint = fingerprint_sql(version);
-    let before = format!("SET LOCAL jit = off; SELECT {fingerprint}");
+    let before = format!("SELECT {fingerprint}");
     let before: String = only(connection.simple_query(&before).await?)?.value()?;
     let sql = format!(
-        "{}; SET LOCAL client_connection_check_interval = 0; SET LOCAL jit = off; \
+        "{}; SET LOCAL client_connection_check_interval = 0; \
          SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = {}::name \
          AND CASE WHEN confirmed_flush_lsn - restart_lsn > {IMMEDIATE_BYTES_MAX} THEN {fingerprint} <> {} END",
         create_slot_sql(version, name, plugin),

@@ -80,8 +80,7 @@ pub async fn cached_entries(
     };
     let queries = queries.join(" UNION ALL ");
     let sql = format!(
-        "SET LOCAL jit = off; \
-         WITH source AS (SELECT p.oid AS publication, puballtables, pubviaroot, age(catalog_xmin) AS slot_age \
+        "WITH source AS (SELECT p.oid AS publication, puballtables, pubviaroot, age(catalog_xmin) AS slot_age \
            FROM pg_publication p, {} WHERE pubname = {} AND plugin = 'pgoutput'), \
          members AS (SELECT prrelid FROM pg_publication_rel WHERE prpubid IN ({})), \
          member_schemas AS ({member_schemas}) {queries}; \

@@ -10,7 +10,7 @@ pub(in crate::postgres) const SCHEMAS: &str = include_str!("../ddl/schemas.sql")
 /// The settings of the event triggers, so that both print a default in the same way.
 const OUTPUT_SETTINGS: &str = "SET TimeZone = 'UTC'; SET DateStyle = 'ISO, MDY'; \
      SET IntervalStyle = 'postgres'; SET extra_float_digits = 3; SET bytea_output = 'hex'; \
-     SET quote_all_identifiers = off; SET jit = off";
+     SET quote_all_identifiers = off";
 
 /// Returns a JSON array that describes those of `tables` that exist. Changes the session's output
 /// settings.

@@ -128,7 +128,7 @@ async fn read_entries(
     has_owners: bool,
 ) -> Result<GuardedEntries, PgError> {
     let sql = format!(
-        "SET LOCAL jit = off; SET LOCAL quote_all_identifiers = on; {}; SET LOCAL quote_all_identifiers TO DEFAULT",
+        "SET LOCAL quote_all_identifiers = on; {}; SET LOCAL quote_all_identifiers TO DEFAULT",
         entries_sql()
     );
     let mut entries = GuardedEntries::new();

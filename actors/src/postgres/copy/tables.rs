@@ -232,8 +232,6 @@ impl Plan {
         publication: &str,
         wanted: &[TablePattern],
     ) -> Result<Vec<u32>, PgError> {
-        // The planner overestimates catalog queries, and compiling takes longer than running them.
-        source.batch_execute("SET LOCAL jit = off").await?;
         let sql = heaps_sql(source.server_version());
         let mut roots = Vec::new();
         for row in source.query(&sql, &[&publication]).await? {

@@ -188,12 +188,7 @@ pub(super) async fn connect(options: &ReplicaOptions) -> Result<Connection, Read
     let config = options.config.clone();
     let config = config.with_application_name("pgcapture/dump");
     let connected = Connection::connect(&config, Replication::Off).await;
-    let mut connection = connected.map_err(|source| unreachable(options, source))?;
-    // JIT compilation of the publication queries took 0.4 s on one server, while running them takes
-    // a few milliseconds.
-    let set = connection.batch_execute("SET jit = off").await;
-    set.map_err(|source| unreachable(options, source))?;
-    Ok(connection)
+    connected.map_err(|source| unreachable(options, source))
 }
 
 async fn health(

@@ -309,7 +309,7 @@ fn settings(version: u32, options: &ReplicaOptions) -> String {
          SET tcp_keepalives_count = 3; \
          SET statement_timeout = 0; SET lock_timeout = {}; SET idle_session_timeout = 0; \
          SET idle_in_transaction_session_timeout = {}; \
-         SET row_security = off; SET enable_tidscan = on; SET jit = off; \
+         SET row_security = off; SET enable_tidscan = on; \
          SET max_parallel_workers_per_gather = 0; ",
         lock_timeout.as_millis().max(1),
         idle_transaction_timeout.as_millis().max(1)

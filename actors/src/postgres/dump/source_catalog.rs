@@ -36,8 +36,7 @@ pub struct SourceCatalog {
 impl SourceCatalog {
     /// Connects to the source.
     pub async fn open(source: &Config) -> Result<Self, PgError> {
-        let mut source = connect(source).await?;
-        source.batch_execute("SET jit = off").await?;
+        let source = connect(source).await?;
         Ok(Self {
             source,
             fingerprint: None,

@@ -43,7 +43,7 @@ const MARK: &str = "pgcapture.switchover";
 
 /// Session settings. Our DDL is not recorded, so it is not replayed on the other database. Commits
 /// are flushed to disk, but wait for standbys only if the application's commits do.
-const SESSION: &str = "SET pgcapture.replaying = on; SET search_path = ''; SET jit = off; SET DateStyle = ISO; \
+const SESSION: &str = "SET pgcapture.replaying = on; SET search_path = ''; SET DateStyle = ISO; \
      SELECT set_config('synchronous_commit', 'local', false) WHERE current_setting('synchronous_commit') = 'off'";
 
 /// The lock timeout of each attempt, in milliseconds. The application queues behind the waiting

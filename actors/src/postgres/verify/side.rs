@@ -73,7 +73,7 @@ impl Side {
         // to group it.
         let sql = format!(
             "SET application_name = 'pgcapture/verify'; {CANONICAL}; SET row_security = off; \
-             SET client_min_messages = error; SET lock_timeout = '{LOCK_TIMEOUT}'; SET jit = off; \
+             SET client_min_messages = error; SET lock_timeout = '{LOCK_TIMEOUT}'; \
              SET enable_sort = off; SET enable_hashagg = on; SET enable_tidscan = on; \
              SET parallel_tuple_cost = 0; SET max_parallel_workers_per_gather = {}",
             parallel.saturating_sub(1)

@@ -30,7 +30,7 @@ const FILTERS_SINCE: u32 = 150_000;
 const HEAP_METHOD: u32 = 2;
 
 const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL search_path = pg_catalog; \
-                     SET LOCAL jit = off; SET LOCAL statement_timeout = '30s'";
+                     SET LOCAL statement_timeout = '30s'";
 
 /// Selects the send function of the base type `t`, if it belongs to an extension.
 const EXTENSION_SEND: &str = "SELECT extname, extversion, prosrc FROM pg_proc p \
