@@ -308,7 +308,8 @@ impl Verifier<'_> {
         if !has_arrived || replica.has_stale_tables().await? {
             return Ok(None);
         }
-        Pair::new(source, replica, at).await.map(Some)
+        let pair = Pair::new(source, replica, at, self.options.compares_schema);
+        pair.await.map(Some)
     }
 
     /// Takes snapshots of the replica until one contains exactly the transactions committed before

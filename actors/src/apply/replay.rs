@@ -20,7 +20,7 @@ use pgcapture_engine::{
     dump::TableName,
     lsn::PgTime,
 };
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::{
     row_by_row::{RELEASE_SAVEPOINT, SAVEPOINT, redacted},
@@ -51,6 +51,10 @@ pub(super) struct Statement<'a> {
 }
 
 impl Statement<'_> {
+    fn fills_view(&self) -> bool {
+        self.tag == "CREATE MATERIALIZED VIEW" && without_data(self.sql) != self.sql
+    }
+
     fn relations(&self) -> Vec<TableName> {
         let objects = self.effects.iter().flat_map(|it| &it.objects);
         objects.filter_map(Object::relation).collect()
@@ -100,6 +104,12 @@ impl Writer<'_> {
     ) -> Result<Vec<RowsWritten>, Abort> {
         let mut undone = Vec::new();
         let rows = self.replay_with_fallbacks(statement, &mut undone).await?;
+        if statement.fills_view() && self.options.upstream.is_some() {
+            self.flush_and_wait().await?;
+            for view in statement.relations() {
+                self.session.watch_view(&view).await?;
+            }
+        }
         for Rename { sql, context, .. } in undone.iter().rev() {
             if let Err(error) = self.rename(sql, context).await? {
                 let what = format!("repeating a concurrent rename: {}", redacted(&error));
@@ -211,6 +221,13 @@ impl Writer<'_> {
         let reason = redacted(error);
         if fallback == Fallback::Skip {
             self.log_omitted(statement, &reason);
+        } else if fallback == Fallback::WithoutData {
+            warn!(
+                log = self.options.id,
+                view = listed(statement.relations().iter().map(ToString::to_string)),
+                reason,
+                "cannot fill a new materialized view; trying to create it unpopulated"
+            );
         } else {
             debug!(
                 log = self.options.id,

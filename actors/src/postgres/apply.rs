@@ -28,6 +28,8 @@ mod resolution;
 
 mod stale;
 
+mod views;
+
 pub mod repair;
 
 pub(crate) use self::hooks::hooks_of_source;

@@ -11,6 +11,7 @@ mod regression;
 mod repair;
 mod schema;
 mod spares;
+mod views;
 
 use pgcapture_harness::{Harness, Result, Server};
 

@@ -513,12 +513,15 @@ async fn a_sessions_settings_do_not_disturb_the_triggers() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn set_logged_publishes_a_table_that_is_older_than_the_source() -> Result<()> {
-    let tables =
-        "CREATE TABLE t (id int PRIMARY KEY); CREATE UNLOGGED TABLE older (id int PRIMARY KEY)";
+    let tables = "CREATE TABLE t (id int PRIMARY KEY); CREATE UNLOGGED TABLE older (id int PRIMARY KEY); \
+         CREATE UNLOGGED TABLE filled (id int PRIMARY KEY); INSERT INTO filled VALUES (1)";
     let Harness { server, node, .. } = &captured_with(tables, "").await?;
     node.run("source pause shop").await?;
     server.sql("ALTER TABLE older SET LOGGED").await?;
-    let published = "SELECT count(*) FROM pg_publication_tables WHERE tablename = 'older'";
+    let published = "SELECT count(*) FROM pg_publication_tables WHERE tablename <> 't' AND schemaname = 'public'";
     assert_eq!(server.value(published).await?, "1");
-    Ok(())
+
+    server.sql("ALTER TABLE filled SET LOGGED").await?;
+    node.run("source resume shop").await?;
+    server.until(published, "2").await
 }

@@ -235,3 +235,51 @@ async fn uncaptured_tables_and_schema_differences_are_named() -> Result<()> {
     assert_eq!(texts, expected);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stored_generated_values_are_compared_and_repaired() -> Result<()> {
+    let function = |factor| {
+        format!(
+            "CREATE OR REPLACE FUNCTION scale_by(n int) RETURNS int IMMUTABLE RETURN n * {factor}"
+        )
+    };
+    let (mut harness, replica) = tokio::try_join!(without_source(), Server::start())?;
+    let table =
+        "CREATE TABLE t (id int PRIMARY KEY, g int GENERATED ALWAYS AS (scale_by(id)) STORED)";
+    harness
+        .captures(&format!("{}; {table}", function(2)), "")
+        .await?;
+    harness.node.set("REPLICA", &replica.url("postgres"));
+    harness.node.run(ADD).await?;
+
+    replica.sql(&function(3)).await?;
+    harness.server.sql("INSERT INTO t VALUES (0), (5)").await?;
+    harness
+        .node
+        .run("replica verify r1 --rows-only # all equal")
+        .await?;
+    let report = harness
+        .node
+        .run("replica verify r1 -o json # 3: PGC-V01")
+        .await?
+        .json()?;
+    let table = &report["tables"][0];
+    assert_eq!(
+        table["rows"],
+        json!([{"kind": "changed", "key": "(id)=(5)"}])
+    );
+    assert!(
+        table["problem"]
+            .to_string()
+            .contains("only generated columns differ"),
+        "{table}"
+    );
+
+    replica.sql(&function(2)).await?;
+    harness
+        .node
+        .run("replica verify r1 --repair # repaired")
+        .await?;
+    assert_eq!(replica.value("SELECT max(g) FROM t").await?, "10");
+    Ok(())
+}

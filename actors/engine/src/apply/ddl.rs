@@ -163,9 +163,12 @@ pub fn with_login(statement: &str, login: &str) -> String {
     })
 }
 
-/// Rewrites a `CREATE MATERIALIZED VIEW` that would run its query to end with `WITH NO DATA`.
+/// Rewrites a `CREATE MATERIALIZED VIEW` to end with `WITH NO DATA`.
 #[must_use]
 pub fn without_data(statement: &str) -> String {
+    if upper_tokens(statement).ends_with(&["WITH", "NO", "DATA"].map(str::to_owned)) {
+        return statement.to_owned();
+    }
     let tokens = Vec::from_iter(Tokens(statement).filter(|token| token.kind != Kind::Space));
     let has_with_data = matches!(tokens.as_slice(), [.., with, data]
         if with.text.eq_ignore_ascii_case("with") && data.text.eq_ignore_ascii_case("data"));

@@ -217,7 +217,7 @@ impl Effects {
             let missing = object.facts.iter().filter(|it| !found.contains(&it.text));
             for fact in missing {
                 match fact.class {
-                    FactClass::Detail if !is_whole => {}
+                    FactClass::Detail if !is_whole && !has_other_times(&fact.text, found) => {}
                     FactClass::Shape | FactClass::Detail => {
                         let Object { schema, name, .. } = object;
                         let text = format!("{schema}.{name}: {}", fact.text);
@@ -275,6 +275,19 @@ pub fn stale_message(prefix: &str, content: &[u8]) -> Option<StaleTable> {
 
 /// Prefix of the logical message that reports a table with rows missing from the change log.
 pub const STALE_PREFIX: &str = "pgcapture.table_stale";
+
+/// Returns whether the replica has the definition that `fact` describes, but with other constant dates
+/// or times. Owners are ignored, because they differ on a replica without the whole schema.
+fn has_other_times(fact: &str, found: &[String]) -> bool {
+    fn split(fact: &str) -> Option<(&str, &str)> {
+        let (subject, times) = fact.rsplit_once(" with '")?;
+        Some((subject.split(" owned by ").next()?, times))
+    }
+    split(fact).is_some_and(|(subject, times)| {
+        let found = Vec::from_iter(found.iter().filter_map(|it| split(it)));
+        found.iter().any(|it| it.0 == subject) && !found.contains(&(subject, times))
+    })
+}
 
 #[cfg(test)]
 mod tests {

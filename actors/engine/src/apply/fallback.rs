@@ -9,7 +9,6 @@ const CAUSED_BY_ROWS: [&str; 3] = ["22", "23", "P0"];
 /// SQLSTATEs of a relation, function, schema or other object that does not exist.
 const UNDEFINED: [&str; 4] = ["42P01", "42883", "3F000", "42704"];
 const FOREIGN_KEY_VIOLATION: &str = "23503";
-const NOT_POPULATED: &str = "55000";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 /// An alternative way to reach the outcome that a statement had on the source. Each is tried once.
@@ -35,8 +34,8 @@ pub enum Fallback {
     AsSuperuser,
     /// Drop the objects that the source dropped, if they exist on the replica.
     DropByName,
-    /// Create the materialized view without rows, because it reads another materialized view that
-    /// only the source has refreshed.
+    /// Create the materialized view without rows, because its query may depend on rows or settings that
+    /// only the source has.
     WithoutData,
     /// Skip the statement, because this replica does not need its effect.
     Skip,
@@ -81,7 +80,10 @@ impl FallbackContext<'_> {
     /// conflict.
     #[must_use]
     pub fn fallback(&self, sqlstate: &str, tried: &[Fallback]) -> Option<Fallback> {
-        let is_of_rows = self.can_copy && CAUSED_BY_ROWS.iter().any(|it| sqlstate.starts_with(it));
+        let makes_view = self.tag == "CREATE MATERIALIZED VIEW";
+        let is_of_rows = self.can_copy
+            && !makes_view
+            && CAUSED_BY_ROWS.iter().any(|it| sqlstate.starts_with(it));
         let is_denied = sqlstate == INSUFFICIENT_PRIVILEGE;
         let is_denied_to_stand_in = is_denied && self.has_stand_in;
         let lacks_object = is_denied || is_undefined(sqlstate);
@@ -100,10 +102,7 @@ impl FallbackContext<'_> {
                 is_denied_to_stand_in && self.is_by_superuser,
             ),
             (Fallback::DropByName, lacks_object && is_drop),
-            (
-                Fallback::WithoutData,
-                sqlstate == NOT_POPULATED && self.tag == "CREATE MATERIALIZED VIEW",
-            ),
+            (Fallback::WithoutData, makes_view),
             (
                 Fallback::Skip,
                 self.is_optional() || self.is_unneeded && is_undefined(sqlstate),

@@ -36,9 +36,9 @@ pub enum Topic {
     OtherSlots,
     /// Privileges that the role lacks for fencing writes, and writers that would bypass the fence.
     Unfenceable,
-    /// Built-in types and collations that columns use.
+    /// Built-in types, collations, view columns and settings that the schema uses.
     Used,
-    /// Built-in types and collations that the server provides.
+    /// Built-in types, collations, view columns and settings that the server provides.
     Offered,
     /// Installed extensions, with their versions.
     Extensions,

@@ -45,7 +45,7 @@ pub struct VerifyOptions {
     pub wait_max: Duration,
     /// Also report the tables that the source should capture but does not.
     pub reports_uncaptured: bool,
-    /// Also compare the schemas.
+    /// Also compare the schemas, and the stored generated columns that the replica computes from its schema.
     pub compares_schema: bool,
 }
 

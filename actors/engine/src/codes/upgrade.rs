@@ -56,7 +56,7 @@ pub const MISSING: ErrorCode = ErrorCode {
            with the schema. The same holds for the routines of an extension, which can differ between its \
            versions.",
     next: "install the missing item on the other server (for a collation: install its locale, then run \
-           pg_import_system_collations), or change the columns that use it",
+           pg_import_system_collations), or change the objects that use it",
 };
 
 pub const DIFFERS: ErrorCode = ErrorCode {

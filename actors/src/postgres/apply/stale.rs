@@ -12,7 +12,7 @@ use pgcapture_engine::{
     tables::coverage::sql_name,
 };
 
-use super::Session;
+use super::{Session, views::mark_readers_sql};
 use crate::postgres::{
     Config, Connection, PgError, Row,
     copy::{ALL_PAGES, CopyError, CopyTable, Plan, Snapshot, copy_pages},
@@ -24,7 +24,7 @@ const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.stale_tables (relid oi
 /// Removes dropped tables from the list, and selects the tables that are due for copying.
 const DUE: &str = "WITH dropped AS (\
       DELETE FROM pgcapture.stale_tables WHERE NOT EXISTS (SELECT FROM pg_class WHERE oid = relid)) \
-     SELECT relid, nspname, relname, relkind = 'p' AS is_partitioned \
+     SELECT relid, nspname, relname, relkind = 'p' AS is_partitioned, relkind = 'm' AS is_view \
      FROM pgcapture.stale_tables JOIN pg_class c ON c.oid = relid JOIN pg_namespace n ON n.oid = relnamespace WHERE is_due";
 
 /// A snapshot of the source from which stale tables are copied.
@@ -32,7 +32,7 @@ const DUE: &str = "WITH dropped AS (\
 pub struct Refill {
     snapshot: Snapshot,
     source: Connection,
-    plan: Plan,
+    tables: Vec<CopyTable>,
 }
 
 impl Refill {
@@ -41,7 +41,7 @@ impl Refill {
     pub async fn take(config: &Config, publication: &str) -> Result<Self, CopyError> {
         let snapshot = Snapshot::take(config).await?;
         let mut source = snapshot.join(config).await?;
-        let plan = Plan::read(&mut source, publication, &[]).await?;
+        let tables = Plan::heaps(&mut source, publication).await?;
         let mark = "COMMIT; SELECT pg_logical_emit_message(true, 'pgcapture.snapshot', '')";
         source
             .batch_execute(mark)
@@ -50,7 +50,7 @@ impl Refill {
         Ok(Self {
             snapshot,
             source,
-            plan,
+            tables,
         })
     }
 
@@ -155,7 +155,8 @@ impl Session {
         let stale = "SELECT nspname, relname FROM pgcapture.stale_tables JOIN pg_class c ON c.oid = relid \
                      JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'r'";
         let mut muting = self.muting.clone();
-        let mut statements = vec!["UPDATE pgcapture.stale_tables SET is_due = true".to_owned()];
+        let mark = "UPDATE pgcapture.stale_tables SET is_due = true FROM pg_class c WHERE c.oid = relid AND relkind <> 'm'";
+        let mut statements = vec![mark.to_owned()];
         for row in self.connection.query(stale, &[]).await? {
             let name = table_name(&row)?;
             let guard = self.prepare_guard(&name, |_| false).await?.guard;
@@ -177,19 +178,19 @@ impl Session {
     }
 
     /// Replaces each partitioned table that is due with the partitions that it has on the source. Stops
-    /// at a partition that the replica lacks, and returns it.
-    async fn mark_partitions<'p>(
+    /// at a partition that the replica lacks, and returns its name and the table's.
+    async fn mark_partitions(
         &mut self,
-        plan: &'p Plan,
-    ) -> Result<Option<&'p CopyTable>, PgError> {
+        heaps: &[CopyTable],
+    ) -> Result<Option<(TableName, TableName)>, PgError> {
         for row in self.connection.query(DUE, &[]).await? {
             if !row.get::<bool>("is_partitioned")? {
                 continue;
             }
             let (relid, name) = (row.get::<u32>("relid")?, table_name(&row)?);
-            for partition in plan.tables.iter().filter(|it| it.published_as == name) {
+            for partition in heaps.iter().filter(|it| it.published_as == name) {
                 if !mark(&mut self.connection, &partition.name, true).await? {
-                    return Ok(Some(partition));
+                    return Ok(Some((partition.name.clone(), name)));
                 }
             }
             let sql = "DELETE FROM pgcapture.stale_tables WHERE relid = $1";
@@ -203,19 +204,20 @@ impl Session {
     /// table's guard.
     pub(crate) async fn refill(&mut self, mut from: Refill) -> Result<(), CopyError> {
         let writing = || CopyError::on_target("copy a table again");
-        if let Some(missing) = self.mark_partitions(&from.plan).await.map_err(writing())? {
+        let missing = self.mark_partitions(&from.tables).await;
+        if let Some((partition, table)) = missing.map_err(writing())? {
             return Err(CopyError::Check {
                 error_code: &RECOPY_REJECTED,
-                what: format!(
-                    "the replica lacks the partition {} of {}",
-                    missing.name, missing.published_as
-                ),
+                what: format!("the replica lacks the partition {partition} of {table}"),
             });
         }
         for row in self.connection.query(DUE, &[]).await.map_err(writing())? {
+            if row.get("is_view").map_err(writing())? {
+                continue;
+            }
             let relid: u32 = row.get("relid").map_err(writing())?;
             let name = table_name(&row).map_err(writing())?;
-            let Some(table) = from.plan.tables.iter().find(|table| table.name == name) else {
+            let Some(table) = from.tables.iter().find(|table| table.name == name) else {
                 let sql = "UPDATE pgcapture.stale_tables SET is_due = false WHERE relid = $1";
                 let postponed = self.connection.execute(sql, &[&relid]).await;
                 postponed.map_err(writing())?;
@@ -244,6 +246,7 @@ impl Session {
             statements.push(format!(
                 "DELETE FROM pgcapture.stale_tables WHERE relid = {relid}"
             ));
+            statements.push(mark_readers_sql(relid));
             self.run_all(&statements).await.map_err(writing())?;
             copy_pages(
                 &mut from.source,
@@ -262,7 +265,8 @@ impl Session {
                 .await
                 .map_err(writing())?;
         }
-        Ok(())
+        let refreshed = self.refresh_due_views().await;
+        refreshed.map_err(CopyError::on_target("refresh a materialized view"))
     }
 
     /// Drops the `NOT VALID` constraints of all domains, and returns the statements to pass to

@@ -74,4 +74,15 @@ impl Refreshes {
             view.name
         )
     }
+
+    /// Like [`Self::statement`], for use in a longer script: an error names the view.
+    pub(super) fn statement_with_advice(&self, view: &MaterializedView) -> String {
+        let block = format!(
+            "BEGIN EXECUTE {}; EXCEPTION WHEN OTHERS THEN RAISE 'materialized view % cannot be refreshed (%); on the \
+             source, correct it or refresh it WITH NO DATA', {}, SQLERRM USING ERRCODE = SQLSTATE; END",
+            quote_literal(&self.statement(view)),
+            quote_literal(&view.name)
+        );
+        format!("DO {};", quote_literal(&block))
+    }
 }

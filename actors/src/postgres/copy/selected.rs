@@ -8,6 +8,7 @@ const HAS_PATTERNS: &str = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namesp
      WHERE nspname = 'pgcapture' AND relname = 'ddl_patterns' \
      AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT'))";
 
+/// Matches like `pgcapture.is_selected`, which only the owner of the event triggers may call.
 /// Omits the members of extensions, and the tables that `pg_dump` may not read.
 const SELECTED: &str = "SELECT t.oid FROM pg_class t \
      CROSS JOIN LATERAL (SELECT t.oid UNION SELECT relid FROM pg_partition_ancestors(t.oid)) above (id) \

@@ -1,5 +1,7 @@
 //! Plans the initial copy: the heaps of the captured tables, and every object that they depend on.
 
+use std::collections::HashSet;
+
 use pgcapture_engine::{
     apply::initial_copy::{RequiredObjects, TableSize},
     dump::{PageRange, TableName},
@@ -18,6 +20,8 @@ use crate::postgres::{
 
 /// First version whose publications support row filters and column lists.
 const FILTERS_SINCE: u32 = 150_000;
+
+const LISTING: &str = "list the captured tables";
 
 pub(in crate::postgres) const ALL_PAGES: PageRange = PageRange {
     first: 0,
@@ -198,21 +202,27 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Plans a copy of the publication's tables, in the connection's current transaction. If
-    /// `wanted` is not empty, only matching tables are included.
-    pub async fn read(
+    /// Lists the heaps of a publication, in the connection's current transaction.
+    pub(in crate::postgres) async fn heaps(
         source: &mut Connection,
         publication: &str,
-        wanted: &[TablePattern],
-    ) -> Result<Self, CopyError> {
+    ) -> Result<Vec<CopyTable>, CopyError> {
         let mut plan = Self::default();
-        let roots = plan.add_tables(source, publication, wanted).await;
-        let roots = roots.map_err(CopyError::on_source("list the captured tables"))?;
+        let added = plan.add_tables(source, publication, &[]).await;
+        added.map_err(CopyError::on_source(LISTING))?;
+        Ok(plan.tables)
+    }
+
+    /// Plans a copy of the tables in `scope` and of the objects that they need.
+    pub(super) async fn read(source: &mut Connection, scope: &Scope) -> Result<Self, CopyError> {
+        let (mut plan, publication) = (Self::default(), &scope.publication);
+        let roots = plan.add_tables(source, publication, &scope.tables).await;
+        let roots = roots.map_err(CopyError::on_source(LISTING))?;
         let needed = plan.add_needed(source, &roots, &[]).await;
         needed.map_err(CopyError::on_source(
             "find the dependencies of the captured tables",
         ))?;
-        if wanted.is_empty() {
+        if scope.tables.is_empty() && !scope.is_whole {
             let added = plan.add_selected(source, publication, &roots).await;
             added.map_err(CopyError::on_source(
                 "list the tables that may become captured",
@@ -260,7 +270,8 @@ impl Plan {
             return Ok(());
         };
         self.replays_ddl = true;
-        selected.retain(|it| !roots.contains(it));
+        let captured: HashSet<_> = roots.iter().collect();
+        selected.retain(|it| !captured.contains(it));
         if !selected.is_empty() {
             let count = self.sequences.len();
             self.add_needed(source, roots, &selected).await?;

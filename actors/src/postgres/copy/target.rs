@@ -230,15 +230,7 @@ impl Target {
         if plan.is_whole || !self.is_superuser().await? {
             return Ok(());
         }
-        let names: Vec<_> = plan.tables.iter().map(|table| &table.name).collect();
-        let found = guard::inspect(source, &names, false).await;
-        let found = found.map_err(CopyError::on_source("look for code in the tables"))?;
-        let found: HashMap<_, _> = found.into_iter().map(|it| (it.oid, it.exposure)).collect();
-        let has_code = |table: &CopyTable| {
-            let exposure = found.get(&table.oid);
-            exposure.is_some_and(|exposure| exposure.has_code(|it| table.omits(it)))
-        };
-        if !plan.replays_ddl && !has_guarded_entries && !plan.tables.iter().any(has_code) {
+        if !plan.replays_ddl && !has_guarded_entries && !has_code(source, &plan.tables).await? {
             return Ok(());
         }
         // Transfer all objects, because a function may call others by name, and those may be
@@ -266,7 +258,7 @@ impl Target {
         );
         self.run(&sql)
             .await
-            .map_err(schema_error("create the indexes"))
+            .map_err(schema_error("create the indexes and finish the copy"))
     }
 
     pub(super) async fn is_superuser(&mut self) -> Result<bool, CopyError> {
@@ -405,4 +397,16 @@ fn schema_error(doing: &'static str) -> impl FnOnce(PgError) -> CopyError {
         };
         CopyError::check(error_code, format!("cannot {doing}: {server}"))
     }
+}
+
+/// Returns whether copying any of the tables runs code of its owner.
+async fn has_code(source: &mut Connection, tables: &[CopyTable]) -> Result<bool, CopyError> {
+    let names: Vec<_> = tables.iter().map(|table| &table.name).collect();
+    let found = guard::inspect(source, &names, false).await;
+    let found = found.map_err(CopyError::on_source("look for code in the tables"))?;
+    let found: HashMap<_, _> = found.into_iter().map(|it| (it.oid, it.exposure)).collect();
+    Ok(tables.iter().any(|table| {
+        let exposure = found.get(&table.oid);
+        exposure.is_some_and(|exposure| exposure.has_code(|it| table.omits(it)))
+    }))
 }

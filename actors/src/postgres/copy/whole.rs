@@ -99,7 +99,7 @@ pub async fn unsupported(
 impl Plan {
     /// Plans the copy for `scope`, in the connection's current transaction.
     pub async fn of(source: &mut Connection, scope: &Scope) -> Result<Self, CopyError> {
-        let mut plan = Self::read(source, &scope.publication, &scope.tables).await?;
+        let mut plan = Self::read(source, scope).await?;
         if scope.is_whole {
             plan.widen(source)
                 .await
@@ -147,7 +147,9 @@ impl Plan {
         let views = Refreshes::read(source).await;
         let views = views.map_err(CopyError::on_source("list materialized views"))?;
         let readable = views.views.iter().filter(|view| view.reads_populated);
-        let statements: String = readable.map(|view| views.statement(view)).collect();
+        let statements: String = readable
+            .map(|view| views.statement_with_advice(view))
+            .collect();
         Ok(format!("RESET row_security; {statements}"))
     }
 }

@@ -80,7 +80,9 @@ CROSS JOIN LATERAL (
     SELECT
         'detail' AS class,
         concat_ws(' ', CASE WHEN i.indisunique THEN 'unique' END, 'index', quote_ident(c.relname)) AS fact,
-        CASE WHEN s.has_clock THEN pg_get_expr(i.indpred, i.indrelid) END AS definition,
+        CASE
+            WHEN s.has_clock THEN concat(pg_get_expr(i.indexprs, i.indrelid), pg_get_expr(i.indpred, i.indrelid))
+        END AS definition,
         c.xmin AS written
     FROM pg_index AS i
     INNER JOIN pg_class AS c ON i.indexrelid = c.oid
@@ -89,7 +91,7 @@ CROSS JOIN LATERAL (
     SELECT
         'detail' AS class,
         concat_ws(' ', 'trigger', quote_ident(g.tgname), 'in state', g.tgenabled::text) AS fact,
-        NULL AS definition,
+        CASE WHEN s.has_clock THEN pg_get_triggerdef(g.oid) END AS definition,
         g.xmin AS written
     FROM pg_trigger AS g
     INNER JOIN pg_proc AS p ON g.tgfoid = p.oid
@@ -106,6 +108,30 @@ CROSS JOIN LATERAL (
         p.xmin AS written
     FROM pg_policy AS p
     WHERE s.kind = 'relation' AND p.polrelid = s.id
+    UNION ALL
+    SELECT
+        'detail' AS class,
+        'rule ' || quote_ident(r.rulename) AS fact,
+        pg_get_ruledef(r.oid) AS definition,
+        r.xmin AS written
+    FROM pg_rewrite AS r
+    WHERE s.kind = 'relation' AND s.has_clock AND r.ev_class = s.id AND r.rulename <> '_RETURN'
+    UNION ALL
+    SELECT
+        'detail' AS class,
+        'statistics object' AS fact,
+        pg_get_expr(x.stxexprs, x.stxrelid) AS definition,
+        x.xmin AS written
+    FROM pg_statistic_ext AS x
+    WHERE s.kind = 'relation' AND s.has_clock AND x.stxrelid = s.id
+    UNION ALL
+    SELECT
+        'detail' AS class,
+        'partition key' AS fact,
+        pg_get_expr(p.partexprs, p.partrelid) AS definition,
+        p.xmin AS written
+    FROM pg_partitioned_table AS p
+    WHERE s.kind = 'relation' AND s.has_clock AND p.partrelid = s.id
     UNION ALL
     SELECT
         'detail' AS class,
@@ -129,7 +155,9 @@ CROSS JOIN LATERAL (
             ' ', 'routine with', p.pronargs, 'arguments owned by', pg_get_userbyid(p.proowner),
             CASE WHEN p.prosecdef THEN 'as security definer' END
         ) AS fact,
-        CASE WHEN s.has_clock THEN pg_get_expr(p.proargdefaults, 0) END AS definition,
+        CASE
+            WHEN s.has_clock THEN concat(pg_get_expr(p.proargdefaults, 0), pg_get_function_sqlbody(p.oid))
+        END AS definition,
         p.xmin AS written
     FROM pg_proc AS p
     WHERE s.kind = 'routine' AND p.oid = s.id

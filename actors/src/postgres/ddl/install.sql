@@ -104,6 +104,24 @@ RETURNS text LANGUAGE sql IMMUTABLE AS $function$
         $re$|"[^"]*"$re$, CASE WHEN has_escapes THEN '' ELSE $re$|'[^']*'$re$ END)
 $function$;
 
+-- Rewrites each identifier of the form U&"…" as an ordinary quoted one, which parse_ident() can read.
+CREATE OR REPLACE FUNCTION pgcapture.without_unicode_escapes(words text)
+RETURNS text LANGUAGE plpgsql IMMUTABLE AS $function$
+BEGIN
+    IF strpos(words, '&"') = 0 THEN
+        RETURN words;
+    END IF;
+    RETURN (
+        SELECT string_agg(CASE WHEN token[2] IS NULL THEN token[1] ELSE '"' || replace(array_to_string(ARRAY(
+            SELECT unistr(CASE mark WHEN E'\\' THEN part ELSE replace(replace(part, E'\\', E'\\\\'), mark, E'\\') END)
+            FROM unnest(string_to_array((parse_ident(token[2]))[1], mark || mark)) part
+        ), mark), '"', '""') || '"' END, '' ORDER BY place)
+        FROM regexp_matches(words,
+            $re$(u&((?:"[^"]*")+)(?:\s*uescape\s*'(.)')?|"[^"]*"|'[^']*'|[^\x01-#%-/:-@[-^`{-\x7F]+|.)$re$, 'gi')
+            WITH ORDINALITY matched (token, place), coalesce(token[3], E'\\') mark);
+END
+$function$;
+
 -- Reads the first statement of a piece of SQL by the rules of PostgreSQL's lexer: its first and last character,
 -- comments around it left out; how much of the piece it takes with its semicolon; its words without comments and
 -- odd strings. `size` is NULL when the piece ends before the statement does.
@@ -151,8 +169,7 @@ BEGIN
                         CONTINUE;
                     END IF;
                 END IF;
-                size := at;
-                RETURN;
+                EXIT;
             ELSIF kind = '-' AND left(rest, 2) = '--' THEN
                 token := substring(rest FROM $re$^--[^\n\r]*$re$);
                 kind := 'comment';
@@ -208,6 +225,7 @@ BEGIN
         END IF;
     END LOOP;
     size := at;
+    words := pgcapture.without_unicode_escapes(words);
 END
 $function$;
 
@@ -422,7 +440,7 @@ RETURNS oid LANGUAGE plpgsql STABLE AS $function$
 DECLARE
     parts text[];
 BEGIN
-    parts := parse_ident(name);
+    parts := parse_ident(pgcapture.without_unicode_escapes(name));
     IF cardinality(parts) > 1 THEN
         schemas := ARRAY[parts[cardinality(parts) - 1]];
     END IF;

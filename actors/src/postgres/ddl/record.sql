@@ -255,6 +255,8 @@ BEGIN
                 WHEN 'pg_trigger'::regclass THEN (SELECT tgrelid FROM pg_trigger WHERE oid = objid)
                 WHEN 'pg_policy'::regclass THEN (SELECT polrelid FROM pg_policy WHERE oid = objid)
                 WHEN 'pg_constraint'::regclass THEN (SELECT conrelid FROM pg_constraint WHERE oid = objid)
+                WHEN 'pg_rewrite'::regclass THEN (SELECT ev_class FROM pg_rewrite WHERE oid = objid AND reads_clock)
+                WHEN 'pg_statistic_ext'::regclass THEN (SELECT stxrelid FROM pg_statistic_ext WHERE oid = objid AND reads_clock)
                 WHEN 'pg_type'::regclass THEN objid
                 WHEN 'pg_proc'::regclass THEN objid
                 END
@@ -404,20 +406,31 @@ DECLARE
         || '(?:(?:"[^"]*")+|[^[:space:]",]+))([[:space:]]+(?:to|from)[[:space:]].*)$');
     kind constant text := rtrim(lower(parts[2]), 's');
     schemas oid[];
+    start constant text := parts[1] || ' ON ' || kind || ' ';
     names text;
+    members text[];
 BEGIN
     -- An older snapshot would miss objects.
     IF parts IS NULL OR current_setting('transaction_isolation') <> 'read committed' THEN
         RETURN NULL;
     END IF;
     schemas := ARRAY(SELECT to_regnamespace(name[1]) FROM regexp_matches(parts[3], '(?:"[^"]*")+|[^[:space:]",]+', 'g') name);
-    SELECT string_agg(name, ', ') INTO names FROM (
-        SELECT oid::regclass::text FROM pg_class WHERE relnamespace = ANY (schemas)
+    SELECT string_agg(name, ', ') FILTER (WHERE NOT is_optional), array_agg(name) FILTER (WHERE is_optional)
+    INTO names, members FROM (
+        SELECT oid::regclass::text, tableoid, oid FROM pg_class WHERE relnamespace = ANY (schemas)
         AND CASE kind WHEN 'table' THEN relkind IN ('r', 'p', 'v', 'm', 'f') WHEN 'sequence' THEN relkind = 'S' END
-        UNION ALL SELECT oid::regprocedure::text FROM pg_proc WHERE pronamespace = ANY (schemas)
+        UNION ALL SELECT oid::regprocedure::text, tableoid, oid FROM pg_proc WHERE pronamespace = ANY (schemas)
         AND CASE kind WHEN 'function' THEN prokind <> 'p' WHEN 'procedure' THEN prokind = 'p' ELSE kind = 'routine' END
-    ) found (name);
-    RETURN coalesce(parts[1] || ' ON ' || kind || ' ' || names || parts[4], 'SELECT');
+    ) found (name, class, id), LATERAL (
+        -- A replica's version of an extension may lack a member. The applier cannot replace SESSION_USER inside a block.
+        SELECT parts[4] !~* 'session_user'
+            AND EXISTS (SELECT FROM pg_depend WHERE classid = class AND objid = id AND deptype = 'e')
+    ) optional (is_optional);
+    RETURN concat_ws('; ', coalesce(start || names || parts[4], 'SELECT'), CASE WHEN members IS NOT NULL THEN
+        pgcapture.replica_block(format(
+            $sql$EXECUTE (SELECT coalesce(%L || string_agg(name, ', ') || %L, '') FROM unnest(%L::text[]) name
+                WHERE to_reg%s(name) IS NOT NULL)$sql$,
+            start, parts[4], members, CASE WHEN kind IN ('table', 'sequence') THEN 'class' ELSE 'procedure' END)) END);
 END
 $function$;
 
@@ -428,7 +441,7 @@ $function$;
 -- extensions, and objects of this server: publications, subscriptions, user mappings and our own schema.
 CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
--- pgcapture DDL capture, version 8
+-- pgcapture DDL capture, version 9
 DECLARE
     is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
     author text := current_setting('pgcapture.caller_role', true);

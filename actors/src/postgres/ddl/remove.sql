@@ -31,7 +31,8 @@ BEGIN
             'run_own', 'running_statement', 'runs_script', 'set_patterns', 'settings_preparation', 'shadowing_setting', 'spares',
             'statement_of_function', 'suspend_table', 'table_schemas', 'take_over', 'tell_of_altered_table',
             'tell_of_table', 'touched_objects', 'unpublish_tables', 'update_readers', 'usable_spares', 'used_objects', 'waiting_tables',
-            'watch_tables', 'with_ancestors', 'without_temporary', 'without_temporary_like', 'write_notice', 'write_row'));
+            'watch_tables', 'with_ancestors', 'without_temporary', 'without_temporary_like', 'without_unicode_escapes',
+            'write_notice', 'write_row'));
     FOR made IN SELECT evtname FROM pg_event_trigger WHERE evtfoid = ANY (ours) LOOP
         EXECUTE format('DROP EVENT TRIGGER %I', made);
     END LOOP;

@@ -564,6 +564,7 @@ CREATE OR REPLACE FUNCTION pgcapture.after_table(id oid, tag text, words text)
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     sets_identity constant boolean := words ~* '[[:<:]]replica[[:space:]]+identity[[:>:]]';
+    sets_logged constant boolean := words ~* '[[:<:]]set[[:space:]]+logged[[:>:]]';
     detached constant oid := CASE WHEN words ~* 'detach' THEN pgcapture.detached_partition(words) END;
     below oid;
 BEGIN
@@ -615,7 +616,8 @@ BEGIN
         AND oid IN (SELECT prpubid FROM pg_publication_rel WHERE prrelid = ANY (pgcapture.with_ancestors(id)));
     END IF;
     -- An older table that was logged and had a key before, and is not published, has been left out on purpose.
-    IF detached IS NULL AND (pgcapture.is_new_table(id) OR words ~* '[[:<:]](primary[[:space:]]+key|set[[:space:]]+logged)[[:>:]]'
+    IF detached IS NULL AND (pgcapture.is_new_table(id) OR words ~* '[[:<:]]primary[[:space:]]+key[[:>:]]'
+        OR sets_logged AND pg_relation_size(id) = 0
         OR sets_identity AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = id AND indisprimary AND indimmediate))
     THEN
         PERFORM pgcapture.publish_table(id);
@@ -626,6 +628,12 @@ BEGIN
         PERFORM pgcapture.publish_table(detached) FROM pg_class WHERE oid = detached AND pgcapture.is_recent(xmin);
     END IF;
     PERFORM pgcapture.republish_table(id);
+    -- A table with rows needs a dump in any case, so the node publishes it outside the application's transaction.
+    IF sets_logged THEN
+        PERFORM pgcapture.publish_later(id) FROM pg_publication p WHERE pgcapture.is_selected(id, p.oid) AND NOT EXISTS (
+            SELECT FROM pg_publication_rel
+            WHERE prrelid = ANY (pgcapture.with_ancestors(id)) AND pgcapture.main_publication(prpubid) = p.oid);
+    END IF;
 END
 $function$;
 

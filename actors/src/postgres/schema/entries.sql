@@ -146,7 +146,7 @@ others (classid, objid, kind, identity, schema, owner, acl, acl_kind, definition
 objects (classid, objid, subid, kind, identity, part, owner, acl, definition) AS MATERIALIZED (
     SELECT 'pg_class'::regclass::oid, oid, 0, kind, identity, '', relowner,
         coalesce(relacl, acldefault(CASE relkind WHEN 'S' THEN 's' ELSE 'r' END::"char", relowner)),
-        concat_ws(' ', relkind, CASE WHEN relkind <> 'S' THEN relpersistence END, nullif(reloftype, 0)::regtype,
+        concat_ws(' ', relkind, CASE WHEN relkind NOT IN ('S', 'p') THEN relpersistence END, nullif(reloftype, 0)::regtype,
             (SELECT concat_ws(' ', seqtypid::regtype, seqstart, seqincrement, seqmin, seqmax, seqcache, seqcycle)
                 FROM pg_sequence WHERE seqrelid = r.oid),
             (SELECT concat_ws(' ', quote_ident(srvname),

@@ -23,7 +23,23 @@ const UNFENCEABLE: &str = "SELECT format('role %I does not own the database', cu
      JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database() AND subenabled";
 
 const OFFERED: &str = "SELECT 'type ' || typname AS name FROM pg_type WHERE typnamespace = 'pg_catalog'::regnamespace \
-     UNION SELECT 'collation ' || collname FROM pg_collation WHERE collnamespace = 'pg_catalog'::regnamespace";
+     UNION SELECT 'collation ' || collname FROM pg_collation WHERE collnamespace = 'pg_catalog'::regnamespace \
+     UNION SELECT format('view column %s.%s', c.oid::regclass, attname) FROM pg_class c \
+      JOIN pg_attribute ON attrelid = c.oid WHERE c.oid < 16384 AND relkind = 'v' \
+     UNION SELECT 'routine setting ' || name FROM pg_settings";
+
+/// The columns of system views that views read, and the settings that routines set. Members of extensions are
+/// omitted, because the other server has its own version of them.
+const USED_BY_CODE: &str = "SELECT name FROM (\
+      SELECT format('view column %s.%s', s.oid::regclass, attname), v.tableoid, v.oid FROM pg_class v \
+       JOIN pg_rewrite r ON ev_class = v.oid JOIN pg_depend ON (classid, objid) = (r.tableoid, r.oid) \
+       JOIN pg_class s ON (refclassid, refobjid) = (s.tableoid, s.oid) \
+       JOIN pg_attribute ON (attrelid, attnum) = (s.oid, refobjsubid) \
+       WHERE s.oid < 16384 AND s.relkind = 'v' AND v.relpersistence <> 't' \
+      UNION ALL SELECT 'routine setting ' || name, p.tableoid, p.oid FROM pg_proc p, unnest(proconfig) item \
+       JOIN pg_settings ON name = split_part(item, '=', 1) WHERE context = 'user' AND name NOT LIKE '%.%'\
+     ) used (name, class, id) WHERE id >= 16384 \
+     AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (class, id, 'e'))";
 
 const CATALOG_CHANGES: &str = include_str!("catalog_changes.sql");
 
@@ -157,7 +173,7 @@ fn inventory_queries() -> Vec<(Topic, String)> {
         (Topic::Recomputed, recomputed),
         (Topic::CatalogChanges, CATALOG_CHANGES.to_owned()),
         (Topic::RoleManagers, ROLE_MANAGERS.to_owned()),
-        (Topic::Used, used),
+        (Topic::Used, format!("{used} UNION {USED_BY_CODE}")),
         (Topic::Offered, OFFERED.to_owned()),
         (Topic::Extensions, extensions.to_owned()),
         (Topic::OfferedExtensions, OFFERED_EXTENSIONS.to_owned()),

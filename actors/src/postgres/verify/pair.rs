@@ -3,7 +3,7 @@
 //! Each table uses a savepoint. Rolling back to it releases the table's lock, and lets the
 //! remaining tables proceed after an error.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, mem::take};
 
 use bytes::BytesMut;
 use pgcapture_engine::{
@@ -66,6 +66,7 @@ pub(crate) struct Pair {
     replica: Side,
     at: Lsn,
     hash: Hash,
+    compares_generated: bool,
     /// The source's triggers and rules on the replica. Empty until a repair starts, because a
     /// comparison is always rolled back.
     muting: Muting,
@@ -77,12 +78,18 @@ pub(crate) struct Pair {
 
 impl Pair {
     /// Both sessions' snapshots must contain the transactions committed before `at`.
-    pub(crate) async fn new(source: Side, replica: Side, at: Lsn) -> Result<Self, CopyError> {
+    pub(crate) async fn new(
+        source: Side,
+        replica: Side,
+        at: Lsn,
+        compares_generated: bool,
+    ) -> Result<Self, CopyError> {
         let mut pair = Self {
             source,
             replica,
             at,
             hash: Hash::Portable,
+            compares_generated,
             muting: Muting::default(),
             has_owners: true,
             owner_reader: None,
@@ -198,12 +205,7 @@ impl Pair {
         })
     }
 
-    async fn differing(
-        &mut self,
-        table: &Table,
-        report: &mut TableReport,
-    ) -> Result<BTreeSet<i64>, Stop> {
-        let relations = self.lock(table, false).await?;
+    async fn checksums(&mut self, relations: &[Relation<'_>; 2]) -> Result<[Checksums; 2], Stop> {
         let [source, replica] = relations.each_ref().map(Relation::checksums_sql);
         let source = self.source_query(source, CHECKSUM_COLUMNS);
         // Simple queries, because a guarded table needs several statements.
@@ -213,6 +215,16 @@ impl Pair {
         );
         let source = checksums(&both.0?).map_err(self.source.failed("read hashes"))?;
         let replica = checksums(&both.1?).map_err(self.replica.failed("read hashes"))?;
+        Ok([source, replica])
+    }
+
+    async fn differing(
+        &mut self,
+        table: &Table,
+        report: &mut TableReport,
+    ) -> Result<BTreeSet<i64>, Stop> {
+        let relations = self.lock(table, false).await?;
+        let [source, replica] = self.checksums(&relations).await?;
         (report.source_rows, report.replica_rows) = (source.row_count(), replica.row_count());
         let ranges = source.differing(&replica);
         if ranges.is_empty() {
@@ -229,7 +241,27 @@ impl Pair {
                 });
             }
         }
+        report.problem = self.generated_problem(relations).await?;
         Ok(ranges)
+    }
+
+    /// For a table that differs: returns an explanation if all replicated values are equal.
+    async fn generated_problem(
+        &mut self,
+        mut relations: [Relation<'_>; 2],
+    ) -> Result<Option<String>, Stop> {
+        let [generated, _] = relations.each_mut().map(|it| take(&mut it.generated));
+        if generated.is_empty() {
+            return Ok(None);
+        }
+        let [source, replica] = self.checksums(&relations).await?;
+        Ok(source.differing(&replica).is_empty().then(|| {
+            format!(
+                "only generated columns differ (among {}); compare the functions and settings that they \
+                 use on both databases, or accept this with --rows-only",
+                list(&generated)
+            )
+        }))
     }
 
     /// Sets the savepoint and locks the table on both sides. `inserts` is true if rows will be
@@ -248,7 +280,7 @@ impl Pair {
         let (source, replica) = (both.0?, both.1?);
         let source = Relation::of(table, self.hash, table.row_filter.as_deref(), &source);
         let source = source.map_err(self.source.failed(READING))?;
-        let source = source.ok_or(Stop::Altered)?;
+        let mut source = source.ok_or(Stop::Altered)?;
         let replica = Relation::of(table, self.hash, None, &replica);
         let Some(mut replica) = replica.map_err(self.replica.failed(READING))? else {
             return Err(Stop::Problem("the replica has no such table".to_owned()));
@@ -260,6 +292,12 @@ impl Pair {
         {
             return Err(Stop::Problem(format!("the replica has no column {name}")));
         }
+        // With a column list, the replica may lack the inputs of a generated column.
+        let is_compared = self.compares_generated && source.columns.len() == table.columns.len();
+        source
+            .generated
+            .retain(|it| is_compared && replica.generated.contains(it));
+        replica.generated.clone_from(&source.generated);
         self.execute_both(&source.lock_sql(), &replica.lock_sql())
             .await?;
         let name = sql_name(&table.name);

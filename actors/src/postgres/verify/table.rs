@@ -34,7 +34,9 @@ pub(super) const HASH_PROBE: &str = "SELECT current_setting('server_encoding') |
 
 /// Selects the rows that [`Relation::of`] parses, for table `$2` in schema `$1`.
 pub(super) const RELATION: &str = "SELECT c.oid, c.relkind = 'p' AS is_partitioned, \
-     CASE WHEN a.attgenerated = '' THEN a.attname END AS writable_column FROM pg_class c \
+     CASE WHEN a.attgenerated = '' THEN a.attname END AS writable_column, \
+     CASE WHEN a.attgenerated = 's' AND has_column_privilege(c.oid, a.attnum, 'SELECT') THEN a.attname END \
+      AS generated_column FROM pg_class c \
      JOIN pg_namespace n ON n.oid = c.relnamespace \
      LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped \
      WHERE n.nspname = $1::name AND c.relname = $2::name AND c.relkind IN ('r', 'p')";
@@ -188,6 +190,8 @@ pub(super) struct Relation<'a> {
     pub(super) guard: Option<Guard>,
     /// The writable columns.
     pub(super) columns: Vec<String>,
+    /// The stored generated columns that are part of a row's hash.
+    pub(super) generated: Vec<String>,
 }
 
 impl<'a> Relation<'a> {
@@ -204,9 +208,10 @@ impl<'a> Relation<'a> {
         // Inheritance children are published and compared separately.
         let is_partitioned: bool = first.get("is_partitioned")?;
         let only = if is_partitioned { "" } else { "ONLY " };
-        let mut columns = Vec::new();
+        let (mut columns, mut generated) = (Vec::new(), Vec::new());
         for row in rows {
             columns.extend(row.get::<Option<String>>("writable_column")?);
+            generated.extend(row.get::<Option<String>>("generated_column")?);
         }
         Ok(Some(Self {
             table,
@@ -217,6 +222,7 @@ impl<'a> Relation<'a> {
             only,
             guard: None,
             columns,
+            generated,
         }))
     }
 
@@ -239,13 +245,18 @@ impl<'a> Relation<'a> {
         format!("LOCK TABLE {} IN ACCESS SHARE MODE", self.from)
     }
 
+    fn row_hash(&self) -> String {
+        self.hash
+            .of(&[&self.table.columns[..], &self.generated].concat())
+    }
+
     fn range(&self) -> String {
         format!("({} >> {})", self.hash.of(&self.table.key), 64 - RANGE_BITS)
     }
 
     /// Returns a query for the row count and the sum of row hashes in each range.
     pub(super) fn checksums_sql(&self) -> String {
-        let (range, row) = (self.range(), self.hash.of(&self.table.columns));
+        let (range, row) = (self.range(), self.row_hash());
         let Self { from, filter, .. } = self;
         let query = format!(
             "SELECT {range} AS range, count(*) AS row_count, sum({row}) AS hash_sum \
@@ -261,13 +272,13 @@ impl<'a> Relation<'a> {
     /// Returns a query for the hashes, physical location and key of every row in `ranges`, sorted
     /// by the hashes.
     pub(super) fn rows_sql(&self, ranges: &BTreeSet<i64>) -> String {
-        let Table { key, columns, .. } = self.table;
+        let key = &self.table.key;
         let ranges: Vec<_> = ranges.iter().map(i64::to_string).collect();
         format!(
             "SELECT {} AS key_hash, {} AS row_hash, tableoid, ctid, left(ROW({})::text, {KEY_CHARS_MAX}) AS key FROM {} \
              WHERE ({}) AND {} = ANY ('{{{}}}'::int8[]) ORDER BY 1, 2",
             self.hash.of(key),
-            self.hash.of(columns),
+            self.row_hash(),
             list(key),
             self.from,
             self.filter,

@@ -27,7 +27,7 @@ pub struct VerifyArgs {
     /// replica.
     #[arg(long)]
     repair: bool,
-    /// Do not compare the schemas.
+    /// Do not compare the schemas, or the values of generated columns.
     #[arg(long)]
     rows_only: bool,
     /// Maximum number of processes that scan a table on each server.

@@ -204,3 +204,10 @@ CREATE TABLE own_cast (id int PRIMARY KEY, v token);
 INSERT INTO own_cast VALUES (1, 'a');
 ALTER TABLE own_cast ALTER v TYPE uuid;
 DROP CAST (token AS uuid);
+-- ====
+-- Names with Unicode escapes.
+CREATE TABLE "es\c!""a" (id int PRIMARY KEY);
+CREATE TABLE IF NOT EXISTS U&"es\\c!\0022\+000061" AS SELECT 'U&"\x"';
+ALTER TABLE public.u&"es\c!!""!0061" UESCAPE '!' SET UNLOGGED;
+INSERT INTO "es\c!""a" VALUES (1);
+ALTER TABLE "es\c!""a" SET LOGGED;

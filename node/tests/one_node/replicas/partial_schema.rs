@@ -142,10 +142,10 @@ async fn an_unqualified_name_never_means_another_object_on_each_major() -> Resul
         .await?;
     for statement in [
         "COMMIT",
-        "DROP INDEX CONCURRENTLY \"I\"",
+        r#"DROP INDEX CONCURRENTLY u&"\0049""#,
         "CREATE TYPE public.e AS ENUM ('t', '5'); ALTER TABLE public.t ADD u e DEFAULT '5'",
         "DO $$ BEGIN ALTER TABLE T SET SCHEMA archive; END $$",
-        "DROP TABLE u",
+        r#"DROP TABLE U&"!0075" UESCAPE '!'"#,
     ] {
         session.sql(statement).await?;
     }
@@ -234,5 +234,56 @@ async fn a_missing_partition_of_a_newly_captured_table_halts_the_replica() -> Re
         .await?;
     pair.replica.sql(partition).await?;
     pair.harness.node.run("replica resume r1").await?;
-    pair.until_equal().await
+    pair.until_equal().await?;
+
+    let subtree = "CREATE TABLE middle (id int NOT NULL) PARTITION BY LIST (id); \
+         CREATE TABLE leaf PARTITION OF middle DEFAULT; INSERT INTO middle VALUES (3)";
+    pair.harness.server.sql(subtree).await?;
+    pair.until_applied().await?;
+    pair.replica.sql("DROP TABLE leaf").await?;
+    let attach = "ALTER TABLE t ATTACH PARTITION middle FOR VALUES IN (3)";
+    pair.harness.server.sql(attach).await?;
+    pair.until("halted", "COPY public.leaf").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_definition_that_stores_the_current_time_halts_the_replica_on_each_major() -> Result<()> {
+    let schema = format!("{DONE}; CREATE TABLE t (at timestamptz PRIMARY KEY)");
+    let pair = Pair::of(&schema, "").await?;
+    pair.follow("").await?;
+    let source = &pair.harness.server;
+    for (fact, definition) in [
+        ("constraint", "ALTER TABLE t ADD CHECK (at > 'now')"),
+        ("index", "CREATE INDEX ON t ((at > 'now'))"),
+        (
+            "rule",
+            "CREATE OR REPLACE RULE r AS ON DELETE TO t WHERE old.at > 'now' DO NOTHING",
+        ),
+        (
+            "statistics",
+            "CREATE STATISTICS \"s'now'\" ON (at > 'now') FROM t",
+        ),
+        (
+            "partition key",
+            "CREATE TABLE \"p'now'\" (LIKE t) PARTITION BY LIST ((at > 'now'))",
+        ),
+        (
+            "routine",
+            "CREATE OR REPLACE FUNCTION f() RETURNS timestamptz RETURN 'now'::timestamptz",
+        ),
+        (
+            "trigger",
+            "CREATE OR REPLACE TRIGGER g BEFORE UPDATE ON t FOR EACH ROW WHEN (old.at > 'now') \
+             EXECUTE FUNCTION suppress_redundant_updates_trigger()",
+        ),
+    ] {
+        // The word makes the source compare the times, although this one is fixed.
+        let fixed = "CASE WHEN 'now' <> '' THEN timestamptz '2020-01-01' END";
+        source.sql(&definition.replace("'now'", fixed)).await?;
+        pair.until_applied().await?;
+        source.sql(definition).await?;
+        pair.until("halted", &format!(": {fact}")).await?;
+        pair.harness.node.run("replica skip r1").await?;
+    }
+    pair.until_applied().await
 }

@@ -304,3 +304,43 @@ async fn the_source_can_retire_a_role_with_the_name_of_the_replicas_login() -> R
     )
     .await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn objects_that_only_one_version_has_are_named_and_halt_nothing() -> Result<()> {
+    let (Some(old), Some(new)) = (
+        Server::setup().with_major(..=14)?,
+        Server::setup().with_major(18..)?,
+    ) else {
+        return Ok(());
+    };
+    let (harness, new) = servers(old, new).await?;
+    let (old, node) = (&harness.server, &harness.node);
+    let schema = "CREATE UNLOGGED TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id); \
+         CREATE TABLE p1 PARTITION OF p DEFAULT; CREATE EXTENSION pgcrypto; \
+         CREATE VIEW v AS SELECT checkpoints_timed FROM pg_stat_bgwriter; \
+         CREATE VIEW kept AS SELECT pid FROM pg_stat_activity; \
+         CREATE FUNCTION f() RETURNS int SET force_parallel_mode = off SET timezone = 'UTC' RETURN 1";
+    harness.captures(schema, "").await?;
+    node.run(
+        "upgrade start shop --to $NEW # 3: force_parallel_mode … pg_stat_bgwriter.checkpoints_timed",
+    )
+    .await?;
+    old.sql("DROP VIEW v; ALTER FUNCTION f RESET force_parallel_mode")
+        .await?;
+    node.run(&format!(
+        "upgrade start shop --to $NEW\nupgrade cutover shop {LONG_DOWNTIME}"
+    ))
+    .await?;
+
+    new.sql("GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO pg_monitor")
+        .await?;
+    node.run("upgrade rollback shop # 3: PGC-U14 … fips_mode")
+        .await?;
+    let granted = "SELECT bool_and(proacl::text ~ 'pg_monitor' IS TRUE) FROM pg_proc WHERE proname IN ('f', 'crypt')";
+    assert_eq!(old.value(granted).await?, "t");
+    new.sql("REVOKE EXECUTE ON ALL FUNCTIONS IN SCHEMA public FROM pg_monitor")
+        .await?;
+    node.run(&format!("upgrade rollback shop {LONG_DOWNTIME}"))
+        .await?;
+    Ok(())
+}
