@@ -313,7 +313,12 @@ async fn objects_that_only_one_version_has_are_named_and_halt_nothing() -> Resul
     ) else {
         return Ok(());
     };
-    let (harness, new) = servers(old, new).await?;
+    let (old, new) = tokio::try_join!(old.start(), new.start())?;
+    // An older pg_dump writes the UNLOGGED that PostgreSQL 18 rejects for a partitioned table.
+    let node =
+        Node::setup(PROGRAM).environment("PGCAPTURE_PG_BIN", &new.programs().to_string_lossy());
+    let mut harness = Harness::with(old, node.start().await?)?;
+    harness.node.set("NEW", &new.url("postgres"));
     let (old, node) = (&harness.server, &harness.node);
     let schema = "CREATE UNLOGGED TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id); \
          CREATE TABLE p1 PARTITION OF p DEFAULT; CREATE EXTENSION pgcrypto; \
@@ -334,7 +339,7 @@ async fn objects_that_only_one_version_has_are_named_and_halt_nothing() -> Resul
 
     new.sql("GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO pg_monitor")
         .await?;
-    node.run("upgrade rollback shop # 3: PGC-U14 … fips_mode")
+    node.run("upgrade rollback shop # 1: PGC-U14 … fips_mode")
         .await?;
     let granted = "SELECT bool_and(proacl::text ~ 'pg_monitor' IS TRUE) FROM pg_proc WHERE proname IN ('f', 'crypt')";
     assert_eq!(old.value(granted).await?, "t");
