@@ -162,11 +162,12 @@ CROSS JOIN LATERAL (
     FROM pg_proc AS p
     WHERE s.kind = 'routine' AND p.oid = s.id
 ) AS raw
--- Versions print expressions differently, but not the dates and times in them. 'now' and 'today' become such constants.
+-- Versions print expressions differently, but not the dates and times in them. 'now' and 'today' become such constants,
+-- also inside an array, a range or a row.
 CROSS JOIN LATERAL (
     SELECT raw.fact
     UNION ALL
     SELECT raw.fact || ' with ' || string_agg(m.found[1], ', ')
-    FROM regexp_matches(raw.definition, '''[0-9]{2,}[-:][0-9]{2}[-:][0-9]{2}[^'']*''', 'g') AS m (found)
+    FROM regexp_matches(raw.definition, '''(?:[[({][^'']*)?[0-9]{2,}[-:][0-9]{2}[-:][0-9]{2}[^'']*''', 'g') AS m (found)
     HAVING count(*) > 0
 ) AS f

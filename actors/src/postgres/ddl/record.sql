@@ -244,7 +244,9 @@ DECLARE
     -- A newer replica may have a NOT NULL constraint of the name that the statement drops.
     may_drop_not_null constant boolean := words ~* '[[:<:]]drop[[:space:]]+constraint[[:>:]].*_not_null'
         AND current_setting('transaction_isolation') = 'read committed';
-    reads_clock constant boolean := words ~* '[[:<:]](now|today|tomorrow|yesterday)[[:>:]](?![[:space:]]*[(])';
+    -- A call of now() is no constant, but 'now()' is one. An escape sequence can spell any word.
+    reads_clock constant boolean := words ~* '[[:<:]](now|today|tomorrow|yesterday)[[:>:]](?![[:space:]]*[(])'
+        OR words ~* $re$['$][[({" ]*now|now[ ()]*[]}" ]*'|\\[xu0-7]$re$;
 BEGIN
     RETURN (
         WITH RECURSIVE touched (kind, id) AS (
@@ -293,7 +295,7 @@ BEGIN
                 FROM subject JOIN pg_attrdef d ON kind = 'relation' AND adrelid = id
                 JOIN pg_attribute ON attrelid = adrelid AND attnum = adnum
                 WHERE pgcapture.is_recent(d.xmin) AND attgenerated = ''
-                AND pg_get_expr(adbin, adrelid) ~ '''[0-9]{2,}[-:][0-9]{2}[-:][0-9]{2}') END)
+                AND pg_get_expr(adbin, adrelid) ~ '[0-9]{2,}[-:][0-9]{2}[-:][0-9]{2}') END)
         FROM subject LEFT JOIN facts USING (n));
 END
 $function$;

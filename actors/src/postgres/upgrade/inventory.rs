@@ -142,7 +142,7 @@ fn inventory_queries() -> Vec<(Topic, String)> {
         "SELECT {NAME} || '.' || quote_ident(attname) AS name FROM {columns} \
          JOIN pg_attrdef f ON (adrelid, adnum) = (attrelid, attnum) \
          WHERE attgenerated = 's' AND NOT relispartition \
-         AND (pg_get_expr(adbin, adrelid) ~ '::reg(config|dictionary)' OR EXISTS (SELECT FROM pg_depend \
+         AND (pg_get_expr(adbin, adrelid) ~ '::reg(config|dictionary)|power[(]| \\^ ' OR EXISTS (SELECT FROM pg_depend \
          WHERE (classid, objid, objsubid) IN ((f.tableoid, f.oid, 0), (c.tableoid, c.oid, attnum)) \
          AND refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass)))"
     );

@@ -14,6 +14,7 @@ ALTER TABLE clock ADD by_domain moment;
 ALTER TABLE clock_rewritten ALTER n TYPE bigint, ADD at timestamptz DEFAULT now();
 ALTER TABLE clock_using ALTER n TYPE float8 USING random();
 ALTER TABLE clock_literal ADD at timestamptz DEFAULT 'now';
+ALTER TABLE clock_literal ADD since tstzrange DEFAULT '[now,)';
 -- ====
 -- Constraints on rows that wait to be copied again.
 CREATE TABLE users (id int PRIMARY KEY, price int);
@@ -211,3 +212,7 @@ CREATE TABLE IF NOT EXISTS U&"es\\c!\0022\+000061" AS SELECT 'U&"\x"';
 ALTER TABLE public.u&"es\c!!""!0061" UESCAPE '!' SET UNLOGGED;
 INSERT INTO "es\c!""a" VALUES (1);
 ALTER TABLE "es\c!""a" SET LOGGED;
+-- ====
+CREATE TABLE clock_quoted_call (id int PRIMARY KEY, at timestamptz DEFAULT 'now()');
+-- ====
+CREATE TABLE clock_escaped (id int PRIMARY KEY, at timestamptz[] DEFAULT E'{n\x6fw}');

@@ -285,5 +285,9 @@ async fn a_definition_that_stores_the_current_time_halts_the_replica_on_each_maj
         pair.until("halted", &format!(": {fact}")).await?;
         pair.harness.node.run("replica skip r1").await?;
     }
-    pair.until_applied().await
+    pair.until_applied().await?;
+    source
+        .sql("CREATE VIEW v AS SELECT tstzrange '(,now]'")
+        .await?;
+    pair.until("halted", "public.v: relation").await
 }
