@@ -78,7 +78,8 @@ impl Session {
                 );
                 self.connection.batch_execute("ROLLBACK; BEGIN").await?;
                 self.deallocate_prepared().await?;
-                self.run_ddl(&format!("{refresh} WITH NO DATA"), Some(&context))
+                // The owner may be unable to use the view's schema.
+                self.run_own_ddl(vec![format!("{refresh} WITH NO DATA")])
                     .await?;
             }
             // The view stays listed while another of its tables waits to be captured.

@@ -53,12 +53,13 @@ async fn a_view_that_cannot_be_refreshed_is_named_or_left_unpopulated() -> Resul
 
     let migration = "SET app.tenant = 'a'; CREATE MATERIALIZED VIEW of_session AS SELECT current_setting('app.tenant'); \
          ALTER TABLE t ADD r float DEFAULT random(); CREATE MATERIALIZED VIEW failing AS SELECT r / id FROM t; \
+         CREATE SCHEMA closed; CREATE MATERIALIZED VIEW closed.m AS TABLE t; ALTER TABLE closed.m OWNER TO pg_monitor; \
          CREATE TABLE calls (id serial PRIMARY KEY); \
          CREATE FUNCTION counted() RETURNS int LANGUAGE sql AS 'INSERT INTO public.calls DEFAULT VALUES RETURNING id'; \
          CREATE MATERIALIZED VIEW writing AS SELECT counted() FROM t; INSERT INTO t VALUES (0)";
     source.sql(migration).await?;
     pair.until_applied().await?;
     let unpopulated = "SELECT count(*) FROM pg_matviews WHERE NOT ispopulated";
-    assert_eq!(pair.replica.value(unpopulated).await?, "3");
+    assert_eq!(pair.replica.value(unpopulated).await?, "4");
     pair.until_equal().await
 }
