@@ -17,7 +17,8 @@ END $$;
 
 CREATE FUNCTION fixed.shift_id() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
-    NEW.id := NEW.id + 1;
+    -- After the column's type has changed, a cached plan would fail until any unrelated DDL invalidates it.
+    EXECUTE 'SELECT ($1).id + 1' INTO NEW.id USING NEW;
     RETURN NEW;
 END $$;
 
