@@ -570,6 +570,8 @@ DECLARE
 BEGIN
     IF tag IN ('CREATE TABLE AS', 'SELECT INTO') THEN
         PERFORM pgcapture.report_made(id);
+        -- record_ddl() has run before the table existed.
+        PERFORM pgcapture.remember_owners(false);
     ELSIF tag = 'ALTER TABLE' THEN
         -- An attached partition brings its rows into a publication.
         PERFORM pgcapture.report_stale(leaf.relid::oid, pubname::text)

@@ -378,3 +378,19 @@ async fn copies_of_an_index_on_a_renamed_column_get_the_sources_names_on_each_ma
     assert_eq!(pair.schema_differences().await?, [""; 0]);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reassign_owned_moves_a_roles_only_table_if_a_query_created_it() -> Result<()> {
+    let roles = "CREATE ROLE leaver SUPERUSER; CREATE ROLE heir";
+    let pair = Pair::of(
+        &format!("{roles}; CREATE TABLE done (id int PRIMARY KEY)"),
+        "",
+    )
+    .await?;
+    pair.replica.sql(roles).await?;
+    pair.follow("--whole-schema").await?;
+    let migration = "SET ROLE leaver; CREATE TABLE t AS SELECT 1 AS id; RESET ROLE; REASSIGN OWNED BY leaver TO heir";
+    pair.harness.server.sql(migration).await?;
+    let owner = "SELECT tableowner FROM pg_tables WHERE tablename = 't'";
+    pair.replica.until(owner, "heir").await
+}
