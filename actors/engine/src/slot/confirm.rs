@@ -82,8 +82,12 @@ pub fn consumed(durable: Origin, low_watermark: Option<Checkpoint>) -> Lsn {
 
 /// Returns the LSN that the cursors alone prove to be consumed. It can be confirmed without an
 /// attestation.
+///
+/// A replica's first cursor can be past the last entry. The result is not, because a new consumer starts
+/// at that entry, and only an attestation can show a later owner that it has missed nothing.
 #[must_use]
 pub fn proved_by_cursors(durable: Origin, low_watermark: Option<Checkpoint>) -> Lsn {
+    let low_watermark = low_watermark.min(durable.previous);
     low_watermark.map_or(Lsn::ZERO, |low_watermark| {
         low_watermark.lsn.min(durable.resume_lsn)
     })

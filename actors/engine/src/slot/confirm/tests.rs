@@ -70,6 +70,17 @@ fn consumers_at_the_tail_do_not_hold_an_idle_source() {
 }
 
 #[test]
+fn a_cursor_past_the_last_entry_causes_no_gap_for_a_new_consumer() {
+    for last in [None, at(40, 3)] {
+        let mut confirmation = Confirmation::by_slot(Lsn(5), Lsn(5));
+        let slot = confirmation.advance(origin(last, 90), at(80, 0));
+        let known = positions(Some(last.unwrap_or_default()), Some(origin(None, 5)));
+        let start = log_start(Origin::default(), slot, &known);
+        assert!(matches!(start, LogStart::Reset(_)), "{last:?}: {start:?}");
+    }
+}
+
+#[test]
 fn attesting_is_rate_limited_and_needs_enough_progress() {
     let mut confirmation = Confirmation::by_slot(Lsn(5), Lsn(0));
     let durable = |resume| origin(at(40, 3), resume);
