@@ -31,7 +31,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::{
     agent::{
@@ -64,7 +64,7 @@ use crate::{
 const BLOCKED_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Timeout for looking up a table's key, which delays changes while it runs.
-const KEY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+const KEY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The slot is advanced early if it retains the source's WAL limit divided by this value.
 const ADVANCE_LIMIT_DIVISOR: u64 = 8;
@@ -495,7 +495,7 @@ impl SlotReader {
         match pause {
             Pause::Publish(batch) => self.publish(batch).await?,
             // Boxed, so that this rare path does not enlarge the future.
-            Pause::FindKey(relation) => Box::pin(self.find_key(relation)).await,
+            Pause::FindKey(relation) => Box::pin(self.find_key(relation)).await?,
         }
         Ok(())
     }
@@ -511,49 +511,33 @@ impl SlotReader {
         Ok(())
     }
 
+    /// An error restarts the agent, because the change log would keep changes without their key for good.
     #[cold]
-    async fn find_key(&mut self, relation: u32) {
+    async fn find_key(&mut self, relation: u32) -> Result<(), PgError> {
         let is_known = self.keys.columns.contains_key(&relation);
         if !is_known || self.decoder.resume_lsn() > self.keys.until {
-            self.fetch_keys(relation).await;
+            self.fetch_keys(relation).await?;
         }
         if let Some(columns) = self.keys.columns.get(&relation) {
             self.decoder.deliver(KeyFound { relation, columns });
         }
+        Ok(())
     }
 
     /// Fetches the keys of all such tables at once, so that the next table needs no query.
-    async fn fetch_keys(&mut self, relation: u32) {
+    async fn fetch_keys(&mut self, relation: u32) -> Result<(), PgError> {
         let lookup = async {
             let mut control = Connection::connect(&self.config, Replication::Off).await?;
             catalog::full_identity_keys(&mut control, relation).await
         };
-        let response: Result<_, PgError> = match timeout(KEY_LOOKUP_TIMEOUT, lookup).await {
-            Ok(response) => response,
-            Err(_) => {
-                let source = self.spec.source.as_str();
-                warn!(
-                    source,
-                    relation,
-                    "timed out querying a table's key; its changes are delivered without key \
-                         information"
-                );
-                return;
-            }
-        };
-        match response {
-            Ok((until, columns)) => {
-                let until = self.history.position_of_end(until);
-                self.keys = Keys { until, columns };
-                // Cache an empty entry, so that a table without a key is not queried again.
-                self.keys.columns.entry(relation).or_default();
-            }
-            Err(error) => {
-                let source = self.spec.source.as_str();
-                warn!(source, relation, %error, "cannot query a table's key; its changes are delivered \
-                     without key information");
-            }
-        }
+        let waited = KEY_LOOKUP_TIMEOUT;
+        let response = timeout(waited, lookup).await;
+        let (until, columns) = response.unwrap_or(Err(PgError::IdleTimeout { waited }))?;
+        let until = self.history.position_of_end(until);
+        self.keys = Keys { until, columns };
+        // Cache an empty entry, so that a table without a key is not queried again.
+        self.keys.columns.entry(relation).or_default();
+        Ok(())
     }
 }
 

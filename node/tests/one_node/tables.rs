@@ -208,3 +208,29 @@ async fn event_triggers_that_a_setting_disables_are_reported() -> Result<()> {
         .await?;
     has_metrics(node, &[&format!("{gauge} 0")]).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn capture_waits_while_the_key_of_a_full_identity_cannot_be_read() -> Result<()> {
+    let tables = format!("{T}; ALTER TABLE t REPLICA IDENTITY FULL");
+    let harness = captured_with(&tables, "").await?;
+    let (server, node) = (&harness.server, &harness.node);
+    let consumer = harness.consumer().await?;
+    consumer.caught_up(server).await?;
+    let (writer, administrator) = (
+        server.session("postgres").await?,
+        server.session("template1").await?,
+    );
+    let allow = "ALTER DATABASE postgres ALLOW_CONNECTIONS";
+    administrator.sql(&format!("{allow} false")).await?;
+    writer.sql("INSERT INTO t VALUES (1)").await?;
+    node.until_source("shop", "an error", |status| status.trouble.is_some())
+        .await?;
+    administrator.sql(&format!("{allow} true")).await?;
+    consumer.caught_up(server).await?;
+    let changes = consumer
+        .received()
+        .into_iter()
+        .filter_map(|it| it.message.change);
+    assert_eq!(Vec::from_iter(changes.map(|it| it.new[0].key)), [true]);
+    Ok(())
+}

@@ -138,7 +138,12 @@ impl<'a> RowChange<'a> {
         fields.map(move |(column, value)| {
             let old = full.as_mut().and_then(Iterator::next);
             match (value, old) {
-                (ColumnValue::Unchanged, Some(old)) => (column, old),
+                // A TOASTed value is never NULL. pgoutput labels a partition's old key as a full row if the
+                // root has REPLICA IDENTITY FULL.
+                (
+                    ColumnValue::Unchanged,
+                    Some(old @ (ColumnValue::Text(_) | ColumnValue::Binary(_))),
+                ) => (column, old),
                 (value, _) => (column, value),
             }
         })
