@@ -28,6 +28,7 @@ use pgcapture_engine::{
     backoff::Backoff,
     checkpoint::Checkpoint,
     decode::relations::Operation,
+    dump::TableName,
     log::batch::{Batch, Entry, EntryKind, MalformedBatch},
     lsn::{Lsn, PgTime},
 };
@@ -365,6 +366,10 @@ impl Attempt<'_> {
         }
         if !self.schema.should_write(&mut self.writer, change).await? {
             return Ok(());
+        }
+        if change.is_incomplete_insert() {
+            let (schema, table) = (change.schema.to_owned(), change.table.to_owned());
+            Box::pin(self.writer.mark_stale(&TableName { schema, table })).await?;
         }
         self.writer.open();
         self.writer.session.mute(change.schema, change.table);

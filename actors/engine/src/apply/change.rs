@@ -38,6 +38,13 @@ pub enum Value<'a> {
 }
 
 impl<'a> Change<'a> {
+    /// Returns whether this INSERT lacks TOASTed values. pgoutput sends one for an UPDATE that moves a row
+    /// into the publication's row filter.
+    #[must_use]
+    pub fn is_incomplete_insert(&self) -> bool {
+        self.operation == Operation::Insert && !self.unchanged.is_empty()
+    }
+
     /// Parses a protobuf-encoded `Change`.
     ///
     /// # Errors

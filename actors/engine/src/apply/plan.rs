@@ -18,7 +18,7 @@ use super::{
     change::{Change, Field, Value},
     guard::Literal,
     sql,
-    table::{Column, FIRST_USER_OID, Form, Table},
+    table::{Column, FIRST_USER_OID, Form, TSQUERY_OID, Table},
 };
 use crate::decode::relations::Operation;
 
@@ -248,6 +248,11 @@ impl Parameter {
         self.column.is_text_only
     }
 
+    /// Returns whether `value` is an empty `tsquery`, which PostgreSQL sends but cannot receive in binary format.
+    pub(super) fn is_empty_tsquery(&self, value: &[u8]) -> bool {
+        self.type_oid == TSQUERY_OID && value == [0; 4]
+    }
+
     /// Returns whether the value is bound as the column's own type, so that no cast is needed.
     fn is_exact(&self) -> bool {
         self.type_oid == self.column.type_oid
@@ -325,22 +330,22 @@ fn row_lookup(table: &Table, change: &Change<'_>) -> RowLookup {
 }
 
 /// Returns whether an UPDATE may have changed a `GENERATED ALWAYS` identity column. UPDATE cannot
-/// set such a column, so the row must be replaced.
+/// set such a column, so the row must be replaced. The same holds if the table has no settable column.
 fn replaces(table: &Table, change: &Change<'_>) -> bool {
     let differs = |column: &Column| {
         let is_it = |field: &&Field<'_>| field.name == column.name;
         match (change.old.iter().find(is_it), change.new.iter().find(is_it)) {
             (Some(old), Some(new)) => old.value != new.value,
-            // Without an old value, only a key column is known to be unchanged.
+            // Without an old value, only a column of the replica identity is known to be unchanged.
+            (None, Some(new)) if marked(table, &change.new).next().is_some() => !new.is_key,
             (None, Some(new)) => !new.is_key && !table.key.contains(&column.name),
             _ => false,
         }
     };
     change.operation == Operation::Update
-        && table
-            .columns
-            .iter()
-            .any(|it| it.is_always_identity && differs(it))
+        && table.columns.iter().any(|it| {
+            it.is_always_identity && (differs(it) || !table.columns.iter().any(Column::is_settable))
+        })
 }
 
 /// Returns the parameters for the columns that are written.

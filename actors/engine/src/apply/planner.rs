@@ -462,6 +462,10 @@ impl Scratch {
                     self.texts.push(at);
                     put_value(text, &mut self.values);
                 }
+                Value::Binary(bytes) if parameter.is_empty_tsquery(bytes) => {
+                    self.texts.push(at);
+                    put_value(b"", &mut self.values);
+                }
                 Value::Binary(bytes) if parameter.form.is_plain() => {
                     put_value(bytes, &mut self.values);
                 }

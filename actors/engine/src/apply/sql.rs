@@ -121,8 +121,11 @@ impl RowFilter<'_> {
         let comparable = |column: &Column, value: String| match &table.guard {
             // Compare composites as text. A value stored before its type gained an attribute has
             // different bytes than an equal new value. Use `format`, which calls the output
-            // function, because the type's owner can define a custom cast to text.
-            _ if column.form.has_composite() => format!("format('%L', {value})"),
+            // function, because the type's owner can define a custom cast to text. The bytes of a
+            // `tsquery` depend on whether it was written in text or binary format.
+            _ if column.form.has_composite() || column.has_tsquery => {
+                format!("format('%L', {value})")
+            }
             // `COALESCE` reduces a domain to its base type, which is how a guarded table's values
             // are bound.
             Some(_) => format!("COALESCE(NULL, {value})"),
@@ -176,18 +179,19 @@ pub(super) fn update(table: &Table, set: &[&str], find: &RowFilter<'_>) -> Strin
     } else {
         format!(" FROM {from}")
     };
-    let set = assignments(set, find, parameter);
+    let set = assignments(table, set, parameter);
     format!(
         "{with}UPDATE {} AS t SET {set}{from} WHERE {condition}",
         rows_of(table)
     )
 }
 
-/// Returns the `SET` list. If the row has only key columns, assigns them to themselves, so that the
+/// Returns the `SET` list. If the change has no value to write, assigns a column to itself, so that the
 /// row count still shows whether the row exists.
-fn assignments(set: &[&str], find: &RowFilter<'_>, value: fn(usize) -> String) -> String {
+fn assignments(table: &Table, set: &[&str], value: fn(usize) -> String) -> String {
     if set.is_empty() {
-        return list(&find.columns, ", ", |(column, _)| {
+        let settable = table.columns.iter().find(|it| it.is_settable());
+        return list(settable, ", ", |column| {
             let name = quote_ident(&column.name);
             format!("{name} = t.{name}")
         });
@@ -199,7 +203,7 @@ fn assignments(set: &[&str], find: &RowFilter<'_>, value: fn(usize) -> String) -
 }
 
 pub(super) fn update_many(table: &Table, set: &[&str], find: &RowFilter<'_>) -> Option<String> {
-    let set = assignments(set, find, |at| format!("v.p{at}"));
+    let set = assignments(table, set, |at| format!("v.p{at}"));
     (!find.is_whole_row).then(|| {
         let (rows, values, condition) = (rows_of(table), find.values(), find.many());
         format!("UPDATE {rows} AS t SET {set} FROM {values} WHERE {condition}")

@@ -1,7 +1,7 @@
 //! The applier's description of a replica table, and the rewriting of type OIDs inside binary
 //! values.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, hash::BuildHasher, iter::successors};
 
 use pgcapture_values::array::RawArray;
 
@@ -48,14 +48,24 @@ pub struct Column {
     pub type_name: String,
     /// Whether the type accepts only text format.
     pub is_text_only: bool,
+    /// The result of [`has_tsquery`].
+    pub has_tsquery: bool,
     /// The OID rewriting that values need before they are sent.
     pub form: Form,
     /// Whether this is a generated column, which the server computes.
     pub is_generated: bool,
     /// Whether the column is `GENERATED ALWAYS AS IDENTITY`, which UPDATE cannot set.
     pub is_always_identity: bool,
-    /// The equality operator, if it is not in `pg_catalog`, as for `citext`.
+    /// The equality operator, if it is not in `pg_catalog`, as for `citext`, or needs a cast, as for a
+    /// domain over an enum.
     pub equality: Option<Equality>,
+}
+
+impl Column {
+    /// Returns whether UPDATE can assign a value to the column.
+    pub(super) const fn is_settable(&self) -> bool {
+        !self.is_generated && !self.is_always_identity
+    }
 }
 
 /// The equality operator of a type's default B-tree operator class.
@@ -96,6 +106,21 @@ pub enum TypeStructure {
     Members(Vec<u32>),
     /// A domain over this type.
     Base(u32),
+}
+
+pub(super) const TSQUERY_OID: u32 = 3615;
+const TSQUERY_ARRAY_OID: u32 = 3645;
+
+/// Returns whether a type is `tsquery`, or is built from it with arrays and domains.
+#[must_use]
+pub fn has_tsquery<S: BuildHasher>(type_oid: u32, types: &HashMap<u32, TypeStructure, S>) -> bool {
+    let parts = successors(Some(type_oid), |oid| match types.get(oid)? {
+        TypeStructure::Base(part) | TypeStructure::Elements(part) => Some(*part),
+        TypeStructure::Members(_) => None,
+    });
+    parts
+        .take(DEPTH_MAX as usize)
+        .any(|oid| matches!(oid, TSQUERY_OID | TSQUERY_ARRAY_OID))
 }
 
 impl Form {

@@ -162,7 +162,12 @@ impl Mapping {
                 Some(true) | None => Mapped::One(self.row(operation, new, old)),
             },
             Operation::Insert | Operation::Read => match self.matches(&new) {
-                Some(true) => Mapped::One(self.row(operation, new, Cells::default())),
+                Some(true) => match self.row(operation, new, Cells::default()) {
+                    row if change.is_incomplete_insert() && row.new.has_absent() => {
+                        Mapped::Incomplete(None, row)
+                    }
+                    row => Mapped::One(row),
+                },
                 Some(false) => Mapped::Nothing,
                 None => Mapped::Undecided(self.row(operation, new, Cells::default())),
             },

@@ -675,6 +675,13 @@ fn a_row_that_may_enter_the_filter_without_its_values_is_reported() {
     }
 }
 
+#[test]
+fn an_insert_without_its_toasted_values_is_reported() {
+    let mut insert = change("", "id=1 name=ann");
+    insert.change.as_mut().unwrap().unchanged = vec!["bio".to_owned()];
+    assert_eq!(Session::new(&[]).work([insert])[0].incomplete.len(), 1);
+}
+
 /// A statement that renames a table which the session has not seen.
 fn rename(from: &str, to: &str) -> CaptureMessage {
     let (former_schema, table) = from.split_once('.').unwrap();
