@@ -8,7 +8,7 @@
 use pgcapture_engine::{
     apply::{
         conflict::ConflictKind,
-        ddl::{Context, with_login, without_data, without_owners},
+        ddl::{Context, fills_view, with_login, without_data, without_owners},
         effects::{DroppedObject, Effects, Object},
         fallback::{Fallback, FallbackContext, is_transient, is_undefined},
         grants::without_grants,
@@ -51,10 +51,6 @@ pub(super) struct Statement<'a> {
 }
 
 impl Statement<'_> {
-    fn fills_view(&self) -> bool {
-        self.tag == "CREATE MATERIALIZED VIEW" && without_data(self.sql) != self.sql
-    }
-
     fn relations(&self) -> Vec<TableName> {
         let objects = self.effects.iter().flat_map(|it| &it.objects);
         objects.filter_map(Object::relation).collect()
@@ -104,7 +100,7 @@ impl Writer<'_> {
     ) -> Result<Vec<RowsWritten>, Abort> {
         let mut undone = Vec::new();
         let rows = self.replay_with_fallbacks(statement, &mut undone).await?;
-        if statement.fills_view() && self.options.upstream.is_some() {
+        if fills_view(statement.tag, statement.sql) && self.options.upstream.is_some() {
             self.flush_and_wait().await?;
             for view in statement.relations() {
                 self.session.watch_view(&view).await?;

@@ -52,6 +52,8 @@ pub struct Config {
     pub(super) is_console: bool,
     /// The `options` parameter: command-line options for the backend.
     pub(super) options: String,
+    /// Settings that keep the server's value instead of pgcapture's, in lower case.
+    pub(super) unpinned: &'static [&'static str],
     /// Session settings, which override those of the role and the database.
     pub(super) settings: Vec<(String, String)>,
 }
@@ -121,6 +123,7 @@ impl Config {
             is_shuffled: false,
             is_console: false,
             options: String::new(),
+            unpinned: &[],
             settings: Vec::new(),
         }
     }

@@ -7,7 +7,7 @@
 //! of inherited columns.
 //! `target` manages the replica, its lock and the marker of an unfinished copy. `rows` copies the
 //! rows. `whole` adds the steps for copying the whole schema, and `resume` continues an interrupted
-//! copy. [`crate::copy`] runs these steps.
+//! copy. [`crate::copy`] runs these steps. `trial` restores only the schema, and rolls it back.
 
 mod archive;
 mod bin_dirs;
@@ -16,6 +16,7 @@ mod column_order;
 mod error;
 mod guarded;
 mod inherited_defaults;
+mod locale;
 mod preflight;
 mod programs;
 mod refresh;
@@ -27,6 +28,7 @@ mod snapshot;
 pub(super) mod superuser_code;
 mod tables;
 mod target;
+mod trial;
 mod whole;
 
 pub use self::{
@@ -43,4 +45,6 @@ pub use self::{
     target::Target,
     whole::{Unsupported, unsupported},
 };
-pub(super) use self::{rows::copy_pages, tables::ALL_PAGES};
+pub(super) use self::{
+    refresh::database_search_path, rows::copy_pages, tables::ALL_PAGES, trial::TrialRestore,
+};

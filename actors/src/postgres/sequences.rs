@@ -8,7 +8,7 @@ use super::{Config, Connection, PgError, Replication, Row, quote_literal};
 /// ends.
 const BATCH_SIZE: usize = 200;
 
-/// A sequence that a migration has locked is left for the next round.
+/// If a migration has locked a sequence, all sequences are left for the next round.
 const LOCK_TIMEOUT_SQL: &str = "SET lock_timeout = '2s'";
 
 /// Selects the application's sequences, and whether the role may read each.

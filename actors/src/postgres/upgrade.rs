@@ -11,6 +11,7 @@ mod keyless;
 mod pgbouncer;
 mod privileges;
 mod publication;
+mod trial;
 
 pub use self::{
     database::{Database, FailedRefresh},

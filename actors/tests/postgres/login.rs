@@ -309,11 +309,13 @@ async fn role_level_settings_are_overridden_on_each_major() {
             "read committed",
         ),
         ("search_path", "elsewhere", "pg_catalog, pg_temp"),
-        ("datestyle", "'German'", "ISO, YMD"),
+        ("datestyle", "'German'", "ISO, MDY"),
         ("intervalstyle", "iso_8601", "postgres"),
         ("extra_float_digits", "0", "3"),
         ("bytea_output", "escape", "hex"),
         ("row_security", "off", "on"),
+        ("quote_all_identifiers", "on", "off"),
+        ("exit_on_error", "on", "off"),
         ("standard_conforming_strings", "off", "on"),
     ];
     let is_known = |name: &str| name != "transaction_timeout" || sql.server_version() >= 170_000;

@@ -16,6 +16,7 @@ mod opening;
 mod operations;
 mod schemas;
 mod start;
+mod trial;
 
 use std::{
     collections::BTreeMap,

@@ -4,6 +4,7 @@
 mod catalogs;
 mod complete;
 mod same_effect;
+mod settings;
 
 use pgcapture_harness::{Harness, Load, Node, Outcome, PgBouncer, Result, Server, Session, Writer};
 use rustix::process::Signal;
@@ -123,6 +124,10 @@ async fn a_slow_cancelled_or_killed_cutover_unblocks_writers() -> Result<()> {
     let slow = "upgrade cutover shop --no-verify --max-downtime 3s # 1: PGC-U07";
     harness.node.run(slow).await?;
     assert_eq!(harness.server.value(TICKET).await?, "1");
+    harness
+        .node
+        .run("upgrade plan shop --to $NEW # waits for this transaction")
+        .await?;
 
     let cutover = format!("upgrade cutover shop --no-verify {LONG_DOWNTIME}");
     let mut cancelled = harness.node.start(&cutover)?;

@@ -163,6 +163,12 @@ pub fn with_login(statement: &str, login: &str) -> String {
     })
 }
 
+/// Returns whether a statement creates a materialized view with rows.
+#[must_use]
+pub fn fills_view(tag: &str, statement: &str) -> bool {
+    tag == "CREATE MATERIALIZED VIEW" && without_data(statement) != statement
+}
+
 /// Rewrites a `CREATE MATERIALIZED VIEW` to end with `WITH NO DATA`.
 #[must_use]
 pub fn without_data(statement: &str) -> String {
@@ -381,12 +387,16 @@ fn comment(rest: &str) -> usize {
     rest.len()
 }
 
-/// Returns the length of the quoted token at the start of `rest`. A doubled quote needs no special
-/// handling, because it is read as two adjacent tokens.
+/// Returns the length of the quoted token at the start of `rest`. A doubled quote is read as two adjacent
+/// tokens, except in an escape string, whose second part would lose its escapes.
 fn quoted(rest: &str, quote: u8, has_escapes: bool) -> usize {
-    let mut bytes = rest.bytes().enumerate().skip(1);
+    let mut bytes = rest.bytes().enumerate().skip(1).peekable();
     while let Some((at, byte)) = bytes.next() {
-        if byte == quote {
+        if byte == quote
+            && bytes
+                .next_if(|(_, next)| has_escapes && *next == quote)
+                .is_none()
+        {
             return at + 1;
         }
         if has_escapes && byte == b'\\' {

@@ -11,17 +11,19 @@ mod column_order;
 
 mod guarded;
 
+mod literals;
+
 mod pieces;
 
 mod progress;
 
 pub use self::{
     archive::{
-        ObjectId, RequiredObjects, choose, choose_all, not_null_lookalikes, statements,
-        without_tablespaces,
+        ObjectId, RequiredObjects, choose, choose_all, not_null_lookalikes, without_tablespaces,
     },
     column_order::{ColumnTemplate, ColumnTemplates, with_column_order},
     guarded::{EntryKey, GuardedEntries, GuardedEntry, Step, steps},
+    literals::standard_statements,
     pieces::{PIECE_BYTES, Piece, TableSize, cut},
     progress::{CopyProgress, CopyStep, TableCopy},
 };

@@ -127,6 +127,12 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         let lacking = things.filter(|(name, value)| other.get(theirs, name) != Some(value));
         lacking.map(|(name, _)| name.to_owned()).collect()
     };
+    let extra = |topic| {
+        let extra = other
+            .of(topic)
+            .filter(|(name, _)| source.get(topic, name).is_none());
+        extra.map(|(name, _)| name.to_owned()).collect()
+    };
     let changing = |ours, theirs| {
         let changing = source.of(ours).filter_map(|(name, value)| {
             let then = other.get(theirs, name).filter(|then| *then != value)?;
@@ -162,6 +168,8 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         (differs, "the locale will change", changing(Topic::Locale, Topic::Locale)),
         (differs, "missing or different in the other database (see --copy-settings)", lacking(Topic::Settings, Topic::Settings)),
         (differs, "missing or different on the other server (see --copy-roles)", lacking(Topic::Roles, Topic::Roles)),
+        (differs, "only in the other database", extra(Topic::Settings)),
+        (differs, "only on the other server", extra(Topic::Roles)),
         (differs, "roles whose stored passwords differ", passwords.collect()),
         (differs, "server settings that will change", changing(Topic::ServerSettings, Topic::ServerSettings)),
         (differs, "the stream will include stored generated columns, because PostgreSQL 18 requires them for \

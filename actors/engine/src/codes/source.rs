@@ -68,6 +68,7 @@ pub const ALL: &[&ErrorCode] = &[
     &DETACH_UNFINISHED,
     &DDL_MISSING,
     &BACKUP_DENIED,
+    &DDL_ALTERED,
     &DDL_OUTDATED,
     &OPTION_UNSUPPORTED,
     &TABLES_DROPPED,
@@ -729,4 +730,14 @@ pub const TABLES_DROPPED: ErrorCode = ErrorCode {
            again does not bring those changes back.",
     next: "If this is not intended, correct the patterns. If you capture the tables again later, dump them to \
            each consumer, resync each sink, and recopy them on each logical replica.",
+};
+
+pub const DDL_ALTERED: ErrorCode = ErrorCode {
+    code: "PGC-S87",
+    title: "pgcapture's event triggers were altered",
+    text: "ALTER EVENT TRIGGER has changed a trigger that records DDL. Statements that ran while the trigger \
+           was disabled are missing from the source's logical replicas. The warning stays until the triggers \
+           are installed again.",
+    next: "Run `pgcapture source ddl install NAME`. Then compare each replica with `pgcapture replica verify`, \
+           and run any missing DDL on it.",
 };

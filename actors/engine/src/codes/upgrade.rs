@@ -18,6 +18,7 @@ pub const ALL: &[&ErrorCode] = &[
     &NO_PRIVILEGE,
     &SCHEMA_DIFFERS,
     &NOT_COPIED,
+    &TRIAL_INCOMPLETE,
 ];
 
 pub const UNKNOWN: ErrorCode = ErrorCode {
@@ -111,7 +112,8 @@ pub const LEFT_OVER: ErrorCode = ErrorCode {
     title: "objects created for an upgrade or a replica remain in a database",
     text: "A leftover slot retains WAL. Leftover triggers add a few microseconds to each statement. The \
            other objects are in schema pgcapture and are harmless.",
-    next: "upgrade finish and source rm retry the cleanup. To clean up manually, run: DROP FUNCTION \
+    next: "upgrade finish retries the cleanup of a switchover, and source rm that of the source. \
+           To clean up manually, run: DROP FUNCTION \
            pgcapture.refuse_writes CASCADE; and, in the database that is not the source: SELECT \
            pg_drop_replication_slot('SLOT');",
 };
@@ -164,4 +166,13 @@ pub const NOT_COPIED: ErrorCode = ErrorCode {
            roles that they refer to.",
     next: "create the listed roles or settings on the other server manually, add --copy-roles, or use a \
            superuser on that server",
+};
+
+pub const TRIAL_INCOMPLETE: ErrorCode = ErrorCode {
+    code: "PGC-U16",
+    title: "the trial restore of the schema did not finish",
+    text: "upgrade plan restores the schema in the new database and rolls it back. The trial is limited to half of \
+           --timeout. A lock, a concurrent migration or a lack of resources can also end it. upgrade start may \
+           then fail on an object that was not tried.",
+    next: "remove the reported cause or pass a longer --timeout, then run `pgcapture upgrade plan` again",
 };

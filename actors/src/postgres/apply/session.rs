@@ -40,11 +40,13 @@ use crate::postgres::{
 
 /// Session settings for applying changes. Triggers and foreign keys are off because they already
 /// ran on the source. Asynchronous commit is safe: a crash loses the position together with the
-/// rows it covers, and those rows are applied again.
+/// rows it covers, and those rows are applied again. The statistics counters reveal the side effects of
+/// replayed DDL.
 const APPLY_SETTINGS: &str = "SET session_replication_role = replica; SET synchronous_commit = off; \
      SET row_security = off; SET check_function_bodies = off; SET default_transaction_read_only = off; \
      SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; \
-     SET xmloption = content; SET search_path = pg_catalog, pg_temp; SET pgcapture.replaying = on";
+     SET search_path = pg_catalog, pg_temp; SET pgcapture.replaying = on; \
+     SELECT set_config('track_counts', 'on', false) WHERE current_setting('is_superuser')::boolean";
 
 /// Planner settings that force key lookups, even if a table was small when the statement was
 /// planned.

@@ -15,7 +15,7 @@ use pgcapture_engine::{
 use super::{Session, views::mark_readers_sql};
 use crate::postgres::{
     Config, Connection, PgError, Row,
-    copy::{ALL_PAGES, CopyError, CopyTable, Plan, Snapshot, copy_pages},
+    copy::{ALL_PAGES, CopyError, CopyTable, Plan, Snapshot, copy_pages, database_search_path},
     guard::{UNSAFE, delete_sql},
 };
 
@@ -33,6 +33,8 @@ pub struct Refill {
     snapshot: Snapshot,
     source: Connection,
     tables: Vec<CopyTable>,
+    /// The source database's setting, which the functions of a materialized view may rely on.
+    search_path: String,
 }
 
 impl Refill {
@@ -42,6 +44,8 @@ impl Refill {
         let snapshot = Snapshot::take(config).await?;
         let mut source = snapshot.join(config).await?;
         let tables = Plan::heaps(&mut source, publication).await?;
+        let search_path = database_search_path(&mut source).await;
+        let search_path = search_path.map_err(CopyError::on_source("read the search path"))?;
         let mark = "COMMIT; SELECT pg_logical_emit_message(true, 'pgcapture.snapshot', '')";
         source
             .batch_execute(mark)
@@ -51,6 +55,7 @@ impl Refill {
             snapshot,
             source,
             tables,
+            search_path,
         })
     }
 
@@ -265,7 +270,7 @@ impl Session {
                 .await
                 .map_err(writing())?;
         }
-        let refreshed = self.refresh_due_views().await;
+        let refreshed = self.refresh_due_views(&from.search_path).await;
         refreshed.map_err(CopyError::on_target("refresh a materialized view"))
     }
 

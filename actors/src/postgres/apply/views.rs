@@ -10,7 +10,7 @@ use pgcapture_engine::{
 };
 
 use super::{ReplayEffects, Session};
-use crate::postgres::{PgError, copy::superuser_code};
+use crate::postgres::{PgError, copy::superuser_code::refresh_obstacle};
 
 /// Returns a query for the relations that the view with the OID `view` reads, directly or through other views,
 /// inheritance and routines with an SQL-standard body. `view` is an SQL expression.
@@ -54,7 +54,7 @@ impl Session {
 
     /// Refreshes each view that is due, after the views that it reads. If that fails, the view is left
     /// unpopulated, so that no query returns its wrong rows.
-    pub(super) async fn refresh_due_views(&mut self) -> Result<(), PgError> {
+    pub(super) async fn refresh_due_views(&mut self, search_path: &str) -> Result<(), PgError> {
         let due = format!(
             "SELECT relid, relid::regclass::text AS name, pg_get_userbyid(relowner) AS owner \
              FROM pgcapture.stale_tables JOIN pg_class v ON v.oid = relid WHERE is_due AND relkind = 'm' \
@@ -65,12 +65,12 @@ impl Session {
             let (relid, view): (u32, String) = (row.get("relid")?, row.get("name")?);
             let refresh = format!("REFRESH MATERIALIZED VIEW {view}");
             let context = Context {
-                search_path: "\"$user\", public".to_owned(),
+                search_path: search_path.to_owned(),
                 role: Some(row.get("owner")?),
                 settings: None,
             };
             self.connection.batch_execute("BEGIN").await?;
-            if let Some(reason) = self.try_refresh(relid, &refresh, &context).await? {
+            if let Some(reason) = self.try_refresh(&view, &refresh, &context).await? {
                 tracing::warn!(
                     view,
                     reason,
@@ -97,15 +97,12 @@ impl Session {
     /// Returns the reason if the refresh was not possible or must be rolled back.
     async fn try_refresh(
         &mut self,
-        relid: u32,
+        view: &str,
         sql: &str,
         context: &Context,
     ) -> Result<Option<String>, PgError> {
-        let superusers = superuser_code::superusers(&mut self.connection).await?;
-        let is_view = format!("oid = {relid}");
-        let unguarded = superuser_code::in_refreshes(&mut self.connection, &is_view, &superusers);
-        if let Some(object) = unguarded.await?.first() {
-            return Ok(Some(format!("a superuser owns {object}")));
+        if let Some(reason) = refresh_obstacle(&mut self.connection, view).await? {
+            return Ok(Some(reason));
         }
         match self.run_ddl(sql, Some(context)).await {
             Ok(effects) if effects == ReplayEffects::default() => Ok(None),

@@ -77,6 +77,7 @@ impl Login<'_> {
         if !self.config.is_console {
             parameters.extend(settings::TEXT_FORMATS);
             parameters.extend(settings::at_login(self.config, self.settings));
+            parameters.retain(|(name, _)| !self.config.unpinned.contains(name));
         }
         match self.replication {
             Replication::Off => {}

@@ -27,7 +27,8 @@ const SEARCH_PATH: &str = "pg_catalog, pg_temp";
 
 /// Makes the text format of values independent of the role's and the database's settings.
 pub(super) const TEXT_FORMATS: [(&str, &str); 4] = [
-    ("datestyle", "ISO, YMD"),
+    // ISO dates parse in any field order. The default order suits a table's own casts from text.
+    ("datestyle", "ISO, MDY"),
     ("intervalstyle", "postgres"),
     ("extra_float_digits", "3"),
     ("bytea_output", "hex"),
@@ -35,7 +36,7 @@ pub(super) const TEXT_FORMATS: [(&str, &str); 4] = [
 
 /// Disables timeouts that would cancel our statements, and pins defaults that would change their
 /// meaning. A caller that wants a timeout sets it after login.
-const PINNED_SETTINGS: [(&str, &str); 10] = [
+const PINNED_SETTINGS: [(&str, &str); 14] = [
     ("statement_timeout", "0"),
     ("lock_timeout", "0"),
     ("idle_in_transaction_session_timeout", "0"),
@@ -44,6 +45,13 @@ const PINNED_SETTINGS: [(&str, &str); 10] = [
     ("search_path", SEARCH_PATH),
     ("row_security", "on"),
     ("standard_conforming_strings", "on"),
+    // Values in text form must parse as they were printed.
+    ("array_nulls", "on"),
+    ("xmloption", "content"),
+    // Names from two servers are compared as text.
+    ("quote_all_identifiers", "off"),
+    // Some statements are expected to fail.
+    ("exit_on_error", "off"),
     // The planner would otherwise evaluate the constant calls in a table's check constraints.
     ("constraint_exclusion", "off"),
     // The planner overestimates catalog queries, and compiling takes longer than running them.
@@ -80,7 +88,7 @@ pub(super) fn required(config: &Config) -> BTreeMap<&str, &str> {
     required.insert("application_name", config.application_name.as_str());
     required.insert(TRANSACTION_TIMEOUT, "0");
     required.extend(at_login(config, Settings::All));
-    required.remove("options");
+    required.retain(|name, _| *name != "options" && !config.unpinned.contains(name));
     required
 }
 

@@ -3,13 +3,13 @@
 use std::io::Write as _;
 
 use pgcapture_engine::apply::initial_copy::{
-    ColumnTemplates, GuardedEntries, choose, choose_all, statements, with_column_order,
+    ColumnTemplates, GuardedEntries, choose, choose_all, standard_statements, with_column_order,
     without_tablespaces,
 };
 use tempfile::{NamedTempFile, TempPath};
 
 use super::{
-    CopyError, Plan, Section, Snapshot,
+    CopyError, Plan, Section,
     programs::{Programs, run},
 };
 use crate::postgres::{Config, dump::LOCK_TIMEOUT};
@@ -34,7 +34,7 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// Dumps the schema with `pg_dump`.
+    /// Dumps the schema with `pg_dump`, in the exported snapshot of that name.
     ///
     /// # Errors
     ///
@@ -42,7 +42,7 @@ impl Archive {
     pub async fn read(
         programs: Programs,
         config: &Config,
-        snapshot: &Snapshot,
+        snapshot: &str,
         plan: &Plan,
     ) -> Result<Self, CopyError> {
         let file = temporary()?.into_temp_path();
@@ -68,7 +68,7 @@ impl Archive {
             dump.arg("--no-security-labels");
         }
         dump.arg(format!("--lock-wait-timeout={}", LOCK_TIMEOUT.as_millis()));
-        dump.arg(format!("--snapshot={}", snapshot.name()));
+        dump.arg(format!("--snapshot={snapshot}"));
         // pg_dump locks every table that is not excluded.
         dump.args(
             plan.unreadable
@@ -121,7 +121,7 @@ impl Archive {
         command.arg("--use-list").arg(&self.list);
         command.arg("--file=-").arg(&self.file);
         let script = run("pg_restore", command).await?;
-        let script = without_tablespaces(statements(&script), &self.missing_tablespaces);
+        let script = without_tablespaces(&standard_statements(&script), &self.missing_tablespaces);
         Ok(Section::of(with_column_order(script, templates), guarded))
     }
 }

@@ -29,7 +29,7 @@ async fn read(
     generated_must_match: bool,
 ) -> Result<ColumnTemplates, PgError> {
     let sql = format!(
-        "SET LOCAL quote_all_identifiers = on; {}; SET LOCAL quote_all_identifiers TO DEFAULT",
+        "SET LOCAL quote_all_identifiers = on; {}; SET LOCAL quote_all_identifiers = off",
         TEMPLATES.replace("$generated_must_match", &generated_must_match.to_string())
     );
     let mut templates = ColumnTemplates::new();

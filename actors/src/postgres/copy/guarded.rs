@@ -31,16 +31,28 @@ pub struct Section {
     pub sql: String,
     /// Whether an entry runs as another role than the replica's.
     pub is_guarded: bool,
+    /// The parts of `sql`.
+    pub(super) statements: Vec<Statement>,
+}
+
+#[derive(Debug)]
+pub(super) struct Statement {
+    pub(super) sql: String,
+    /// Names the statement in an error.
+    pub(super) label: String,
+}
+
+impl Statement {
+    fn of_guard(sql: &str) -> Self {
+        Self {
+            sql: sql.to_owned(),
+            label: "the functions that restore an object as its owner".to_owned(),
+        }
+    }
 }
 
 impl Section {
     pub(super) fn of(script: String, guarded: &GuardedEntries) -> Self {
-        if guarded.is_empty() {
-            return Self {
-                sql: script,
-                is_guarded: false,
-            };
-        }
         let steps = steps(&script, guarded);
         let is_guarded = |step: &Step<'_>| matches!(step, Step::Guarded(..));
         let first = steps.iter().position(is_guarded);
@@ -49,16 +61,24 @@ impl Section {
         let mut statements = Vec::new();
         for (index, step) in steps.iter().enumerate() {
             if first == Some(index) {
-                statements.extend([guard::INSTALL, INSTALL].map(str::to_owned));
+                statements.extend([guard::INSTALL, INSTALL].map(Statement::of_guard));
             }
-            statements.push(step_sql(step));
+            statements.push(Statement {
+                sql: step_sql(step),
+                label: step.label(),
+            });
             if last == Some(index) {
-                statements.push(UNINSTALL.to_owned());
+                statements.push(Statement::of_guard(UNINSTALL));
             }
         }
+        let sql = match guarded.is_empty() {
+            true => script,
+            false => Vec::from_iter(statements.iter().map(|it| it.sql.as_str())).join(";\n") + ";",
+        };
         Self {
-            sql: statements.join(";\n") + ";",
+            sql,
             is_guarded: first.is_some(),
+            statements,
         }
     }
 }
@@ -128,7 +148,7 @@ async fn read_entries(
     has_owners: bool,
 ) -> Result<GuardedEntries, PgError> {
     let sql = format!(
-        "SET LOCAL quote_all_identifiers = on; {}; SET LOCAL quote_all_identifiers TO DEFAULT",
+        "SET LOCAL quote_all_identifiers = on; {}; SET LOCAL quote_all_identifiers = off",
         entries_sql()
     );
     let mut entries = GuardedEntries::new();

@@ -18,6 +18,16 @@ const SEARCH_PATH: &str = "SELECT substr(setting, length('search_path=') + 1) FR
      JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting \
      WHERE datname = current_database() AND setrole = 0 AND starts_with(setting, 'search_path=')";
 
+/// Returns the `search_path` that is set for the database, or PostgreSQL's default.
+pub(in crate::postgres) async fn database_search_path(
+    connection: &mut Connection,
+) -> Result<String, PgError> {
+    match connection.query_opt(SEARCH_PATH, &[]).await? {
+        Some(row) => row.value(),
+        None => Ok("\"$user\", public".to_owned()),
+    }
+}
+
 /// A materialized view of the source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MaterializedView {
@@ -52,10 +62,7 @@ impl Refreshes {
     /// Lists the source's materialized views.
     pub async fn read(source: &mut Connection) -> Result<Self, PgError> {
         let rows = source.query(VIEWS, &[]).await?;
-        let search_path = match source.query_opt(SEARCH_PATH, &[]).await? {
-            Some(row) => row.value()?,
-            None => "\"$user\", public".to_owned(),
-        };
+        let search_path = database_search_path(source).await?;
         let views = rows.iter().map(MaterializedView::of);
         Ok(Self {
             views: views.collect::<Result<_, _>>()?,

@@ -46,9 +46,7 @@ impl Stream {
         let mut target = target::connect(target).await?;
         // Only the copy's last transaction must be durable, and its commit also flushes all earlier
         // ones.
-        let relaxed = target
-            .batch_execute("SET synchronous_commit = off; SET xmloption = content")
-            .await;
+        let relaxed = target.batch_execute("SET synchronous_commit = off").await;
         relaxed.map_err(CopyError::on_target("connect"))?;
         Ok(Self {
             source: source.map_err(CopyError::on_source("connect"))?,
@@ -125,7 +123,13 @@ pub(in crate::postgres) async fn copy_pages(
             target.query(before).await.map_err(writing())?;
             (table.read_records_sql(&selected), COPY_TO_STAGE.to_owned())
         }
-        None => (table.read_sql(&selected), table.write_sql()),
+        None => {
+            if table.is_text {
+                source.query(PORTABLE_TEXT).await.map_err(reading())?;
+                target.query(PORTABLE_TEXT).await.map_err(writing())?;
+            }
+            (table.read_sql(&selected), table.write_sql())
+        }
     };
     begin_writing(target, &write).await.map_err(writing())?;
     let started = copy::begin(source, &read).await;

@@ -4,19 +4,28 @@
 //! evaluates an index or a materialized view as its owner, and lending the ownership would change the object's grants.
 //! pgcapture refuses to copy such an object.
 
-use crate::postgres::{Connection, PgError, guard::UNSAFE};
+use crate::postgres::{Connection, PgError, guard::UNSAFE, quote_literal};
 
 /// Returns the superusers of a replica. The list is empty if the replica's role is not a superuser.
-pub(in crate::postgres) async fn superusers(
-    replica: &mut Connection,
-) -> Result<Vec<String>, PgError> {
+pub(super) async fn superusers(replica: &mut Connection) -> Result<Vec<String>, PgError> {
     let sql =
         "SELECT rolname FROM pg_roles WHERE rolsuper AND current_setting('is_superuser')::boolean";
     replica.query_column(sql, &[]).await
 }
 
+/// Returns why the replica must not refresh a materialized view. `view` is its SQL name.
+pub(in crate::postgres) async fn refresh_obstacle(
+    replica: &mut Connection,
+    view: &str,
+) -> Result<Option<String>, PgError> {
+    let superusers = superusers(replica).await?;
+    let is_view = format!("oid = to_regclass({})", quote_literal(view));
+    let unguarded = in_refreshes(replica, &is_view, &superusers).await?;
+    Ok(unguarded.first().map(|it| format!("a superuser owns {it}")))
+}
+
 /// Like [`find`], for refreshing the materialized views whose row of `pg_class` meets `condition`.
-pub(in crate::postgres) async fn in_refreshes(
+pub(super) async fn in_refreshes(
     connection: &mut Connection,
     condition: &str,
     superusers: &[String],

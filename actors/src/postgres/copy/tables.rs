@@ -53,7 +53,7 @@ pub struct CopyTable {
     /// computes.
     pub(super) columns: String,
     /// Copy in text format, because some binary values are valid only in the source database.
-    is_text: bool,
+    pub(super) is_text: bool,
     row_filter: Option<String>,
     /// The columns' `attnum` values. They reveal a column that was dropped and re-added under the
     /// same name.

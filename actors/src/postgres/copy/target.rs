@@ -66,7 +66,7 @@ const LEFTOVER_OBJECTS: &str = "SELECT CASE i.type WHEN 'statistics object' THEN
      ORDER BY i.type <> 'view', i.type <> 'table', i.type <> 'sequence', o.object DESC";
 
 /// The settings that `pg_dump` output expects.
-const SETTINGS: &str = "SET check_function_bodies = false; SET xmloption = content; \
+pub(super) const SETTINGS: &str = "SET check_function_bodies = false; \
      SET client_min_messages = warning; SET search_path = ''; SET row_security = off; ";
 
 /// A session that holds the replica's lock.
@@ -76,7 +76,7 @@ pub struct Target {
 }
 
 /// Returns the statement that renames the `NOT NULL` constraints whose names `script` needs.
-fn free_constraint_names_sql(script: &str) -> String {
+pub(super) fn free_constraint_names_sql(script: &str) -> String {
     let names = quote_literal(&serde_json::json!(not_null_lookalikes(script)).to_string());
     format!(
         "DO {}",
@@ -158,21 +158,13 @@ impl Target {
         }
     }
 
-    /// For a whole-schema plan, records which tablespaces and security labels the replica supports.
+    /// Adapts the plan and this session to the differences between the two servers.
     pub async fn adapt(
         &mut self,
         source: &mut Connection,
         plan: &mut Plan,
     ) -> Result<(), CopyError> {
-        if plan.is_whole {
-            let missing = whole::unsupported(source, &mut self.connection).await;
-            let missing = missing.map_err(CopyError::on_target(
-                "look for tablespaces and label providers",
-            ))?;
-            plan.has_labels = missing.label_providers.is_empty();
-            plan.missing_tablespaces = missing.tablespaces;
-        }
-        Ok(())
+        plan.adapt(source, &mut self.connection).await
     }
 
     /// Creates the tables and the marker row in one transaction. On error, nothing is created.

@@ -3,7 +3,10 @@
 
 use pgcapture_engine::{codes::initial_copy as codes, dump::TableName, tables::coverage::sql_name};
 
-use super::{CopyError, Plan, Refreshes, Scope, code_entries::entries_sql, superuser_code};
+use super::{
+    CopyError, Plan, Refreshes, Scope, code_entries::entries_sql, locale::adopt_monetary_locale,
+    superuser_code,
+};
 use crate::postgres::{Connection, PgError, quote_literal};
 
 /// Maximum number of names in one message.
@@ -124,6 +127,25 @@ impl Plan {
             }
         }
         self.extensions = source.query_column(EXTENSIONS, &[]).await?;
+        Ok(())
+    }
+
+    /// Records the features that the replica lacks, and prepares its session for the restore. `replica`
+    /// must not be in a transaction.
+    pub(super) async fn adapt(
+        &mut self,
+        source: &mut Connection,
+        replica: &mut Connection,
+    ) -> Result<(), CopyError> {
+        adopt_monetary_locale(source, replica).await?;
+        if self.is_whole {
+            let missing = unsupported(source, replica).await;
+            let missing = missing.map_err(CopyError::on_target(
+                "look for tablespaces and label providers",
+            ))?;
+            self.has_labels = missing.label_providers.is_empty();
+            self.missing_tablespaces = missing.tablespaces;
+        }
         Ok(())
     }
 

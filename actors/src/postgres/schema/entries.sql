@@ -135,7 +135,8 @@ others (classid, objid, kind, identity, schema, owner, acl, acl_kind, definition
         NULL, NULL, NULL, NULL, sha256(convert_to(ARRAY(SELECT unnest(umoptions) COLLATE "C" ORDER BY 1)::text, 'UTF8'))::text
         FROM pg_user_mappings
     UNION ALL SELECT tableoid, oid, 'event trigger', NULL, NULL, evtowner, NULL, NULL,
-        concat_ws(' ', evtevent, evtfoid::regproc, evtenabled, evttags) FROM pg_event_trigger WHERE evtname !~ '^!?pgcapture_'
+        concat_ws(' ', evtevent, evtfoid::regproc, evtenabled, evttags) FROM pg_event_trigger
+        WHERE evtname !~ '^!?pgcapture_(start|end|drop|rewrite|ddl_command)_'
     UNION ALL SELECT tableoid, oid, 'default privileges', concat('of role ', defaclrole::regrole, ' on ',
             CASE defaclobjtype WHEN 'r' THEN 'tables' WHEN 'S' THEN 'sequences' WHEN 'f' THEN 'functions'
                 WHEN 'T' THEN 'types' WHEN 'n' THEN 'schemas' ELSE 'large objects' END,

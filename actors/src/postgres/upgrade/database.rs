@@ -12,7 +12,6 @@ use crate::postgres::{
     catalog,
     copy::{Refreshes, superuser_code},
     history::switches,
-    quote_literal,
 };
 
 /// The application's relations, as `c` in schema `n`. Excludes those that belong to PostgreSQL,
@@ -54,7 +53,7 @@ const LOCK_TIMEOUTS_MS: [u64; 5] = [50, 50, 200, 200, 1_500];
 #[derive(Debug)]
 pub struct Database {
     pub(super) connection: Connection,
-    config: Config,
+    pub(super) config: Config,
     /// Whether the role may set `session_replication_role`.
     pub(super) is_replica_role: bool,
 }
@@ -260,13 +259,10 @@ impl Database {
     /// fail.
     pub async fn refresh(&mut self, views: &Refreshes) -> Result<Vec<FailedRefresh>, PgError> {
         let mut failed = Vec::new();
-        let superusers = superuser_code::superusers(&mut self.connection).await?;
         for view in &views.views {
-            let is_view = format!("oid = to_regclass({})", quote_literal(&view.name));
-            let unguarded =
-                superuser_code::in_refreshes(&mut self.connection, &is_view, &superusers).await?;
-            let reason = match unguarded.first() {
-                Some(object) => format!("a superuser owns {object}"),
+            let obstacle = superuser_code::refresh_obstacle(&mut self.connection, &view.name);
+            let reason = match obstacle.await? {
+                Some(reason) => reason,
                 None => match self.run_ddl(&views.statement(view)).await {
                     Ok(()) => continue,
                     Err(PgError::Server(error)) => error.to_string(),

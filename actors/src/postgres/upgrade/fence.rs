@@ -42,12 +42,18 @@ impl Database {
     /// Adds the fence trigger to every table. It does nothing until the database is fenced.
     pub async fn install_fence_triggers(&mut self) -> Result<(), PgError> {
         let function = format!(
-            "CREATE OR REPLACE FUNCTION pgcapture.refuse_writes() RETURNS trigger LANGUAGE plpgsql \
+            "CREATE OR REPLACE FUNCTION pgcapture.refuse_writes() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER \
              SET search_path = pg_catalog, pg_temp AS $$ BEGIN IF EXISTS ({FENCED}) THEN \
              RAISE read_only_sql_transaction USING MESSAGE = 'this database takes no writes during its upgrade', \
              HINT = 'Connect to the one that pgcapture upgrade status names.'; END IF; RETURN NULL; END $$"
         );
         self.create_pgcapture_objects(&function, None).await?;
+        self.add_missing_fence_triggers().await
+    }
+
+    /// Covers the tables that are newer than [`Self::install_fence_triggers`]. Without such a table it
+    /// changes no catalog, which would make a switchover compare the schemas again.
+    pub async fn add_missing_fence_triggers(&mut self) -> Result<(), PgError> {
         // A statement fires only the triggers of the table that it names, so partitions need their
         // own. An extension's tables need one if they are published.
         self.alter_each(&format!(
@@ -59,6 +65,17 @@ impl Database {
              AND oid NOT IN (SELECT tgrelid FROM pg_trigger WHERE tgname = 'pgcapture_fence')"
         ))
         .await
+    }
+
+    /// Describes a session of the application whose lock would keep a trigger from being removed.
+    pub async fn fence_lock_holder(&mut self) -> Result<Option<String>, PgError> {
+        let sql = format!(
+            "SELECT format('process %s holds a lock on %s', pid, tgrelid::regclass) \
+             FROM pg_locks JOIN pg_trigger ON tgrelid = relation AND tgname = 'pgcapture_fence' \
+             WHERE granted AND mode <> 'SIReadLock' \
+             AND pid IN (SELECT pid {SESSIONS} AND xact_start < now() - interval '2s') LIMIT 1"
+        );
+        Ok(self.column(&sql, &[]).await?.pop())
     }
 
     /// Removes the triggers and their function.
@@ -86,14 +103,15 @@ impl Database {
         let since = self
             .alter_database("SET default_transaction_read_only = on")
             .await?;
-        let writers = format!("SELECT {SESSIONS} AND backend_xid IS NOT NULL");
+        let prepared = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()";
+        let writers =
+            format!("SELECT '' {SESSIONS} AND backend_xid IS NOT NULL UNION ALL {prepared}");
         let started = Instant::now();
         while started.elapsed() < GRACE && self.exists(&writers, &[]).await? {
             sleep(POLL_INTERVAL).await;
         }
         self.terminate_sessions(&since).await?;
         self.wait_for_superusers().await?;
-        let prepared = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()";
         match self.column(prepared, &[]).await?.first() {
             Some(gid) => {
                 let what = format!("transaction \"{gid}\" is prepared, and could commit later");

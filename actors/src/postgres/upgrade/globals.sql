@@ -26,7 +26,7 @@ facts (place, topic, name, value, new_role, setting, statement) AS (
     UNION ALL SELECT 2, 'password', role, password, role, NULL,
         'ALTER ROLE ' || role || ' PASSWORD ' || quote_literal(password) FROM roles JOIN passwords USING (oid)
     -- A membership has the options INHERIT and SET since 16. One with neither must not become a full one on 15.
-    UNION ALL SELECT 3, 'role', format('membership of %s in %s', role, roleid::regrole), '', NULL, NULL,
+    UNION ALL SELECT 3, 'role', format('membership of %s in %s', role, roleid::regrole), admin::text, NULL, NULL,
         CASE WHEN major >= 16 OR inherits OR sets IS NOT false THEN concat('GRANT ', roleid::regrole, ' TO ', role,
             CASE WHEN major >= 16 AND sets IS NOT NULL
                 THEN format(' WITH ADMIN %s, INHERIT %s, SET %s', admin::text, inherits::text, sets::text)
@@ -38,7 +38,8 @@ facts (place, topic, name, value, new_role, setting, statement) AS (
     UNION ALL SELECT 4, 'role', format('%s on parameter %s for %s', privilege_type, parname, role), '', NULL, NULL,
         CASE WHEN major >= 15 THEN concat('GRANT ', privilege_type, ' ON PARAMETER ', quote_ident(parname), ' TO ', role,
             CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END) END
-        FROM target, parameters, aclexplode(paracl) JOIN roles ON oid = grantee WHERE NOT rolsuper
+        FROM target, parameters, aclexplode(paracl)
+        JOIN (SELECT oid, role FROM roles WHERE NOT rolsuper UNION ALL SELECT 0, 'PUBLIC') r ON oid = grantee
     UNION ALL SELECT 5, 'role', format('setting %s of %s', name, coalesce('role ' || role, 'all roles (set it manually)')),
         value, role, name, 'ALTER ROLE ' || role || clause FROM settings WHERE setdatabase = 0
     -- The fence is ours to set.

@@ -8,19 +8,27 @@ use super::{
     privileges::missing_privileges,
 };
 use crate::postgres::{
-    Parameter, PgError,
+    Connection, Parameter, PgError, Replication,
     catalog::{STAND_IN_SUFFIX, oid_columns_sql, spare_members, with_spares},
 };
 
 /// The parameter that names the publication in the inventory queries.
 const PUBLICATION: &str = "$1::name";
 
+/// A role that is not a superuser cannot change the settings of one, such as a provider's administrator.
 const UNFENCEABLE: &str = "SELECT format('role %I does not own the database', current_user) AS name FROM pg_database \
      WHERE datname = current_database() AND NOT pg_has_role(datdba, 'USAGE') \
      UNION SELECT format('role %I is not in pg_signal_backend', current_user) \
      WHERE NOT pg_has_role('pg_signal_backend', 'USAGE') \
      UNION SELECT format('subscription %I is enabled', subname) FROM pg_subscription \
-     JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database() AND subenabled";
+     JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database() AND subenabled \
+     UNION SELECT format('role %I would ignore the fence until you run ALTER ROLE %1$I%s RESET default_transaction_read_only', \
+      rolname, ' IN DATABASE ' || quote_ident(datname)) \
+     FROM pg_db_role_setting JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase, \
+      unnest(setconfig) setting \
+     WHERE setting ~* '^default_transaction_read_only=(of|f|n|0)' AND (setdatabase = 0 OR datname = current_database()) \
+     AND rolcanlogin AND rolname <> session_user AND (NOT rolsuper OR current_setting('is_superuser')::boolean) \
+     AND has_database_privilege(r.oid, current_database(), 'CONNECT')";
 
 const OFFERED: &str = "SELECT 'type ' || typname AS name FROM pg_type WHERE typnamespace = 'pg_catalog'::regnamespace \
      UNION SELECT 'collation ' || collname FROM pg_collation WHERE collnamespace = 'pg_catalog'::regnamespace \
@@ -51,14 +59,30 @@ const OFFERED_EXTENSIONS: &str = "SELECT name, coalesce(installed_version, defau
 /// The columns differ between major versions. Reading the row as JSON makes a missing column NULL.
 const LOCALE: &str = "SELECT v.* FROM pg_database d, to_jsonb(d) j, LATERAL (VALUES \
      ('collation', coalesce(j->>'datlocale', j->>'daticulocale', j->>'datcollate')), ('ctype', j->>'datctype'), \
-     ('provider', coalesce(j->>'datlocprovider', 'c')), ('version', j->>'datcollversion')) v (name, value) \
+     ('provider', coalesce(j->>'datlocprovider', 'c')), ('version', j->>'datcollversion'), \
+     ('ICU rules', coalesce(j->>'daticurules', 'none'))) v (name, value) \
      WHERE datname = current_database() AND value IS NOT NULL";
 
-/// Server settings that affect query results. A value set for the database or our role hides the
-/// server's value.
-const SERVER_SETTINGS: &str = "SELECT name, reset_val AS value FROM pg_settings WHERE name IN ('TimeZone', 'DateStyle', \
-     'IntervalStyle', 'bytea_output', 'default_text_search_config', 'lc_monetary', 'lc_numeric', 'lc_time', \
-     'max_prepared_transactions') AND source IN ('default', 'configuration file', 'command line', 'environment variable') \
+/// Server settings that affect query results.
+const COMPARED_SETTINGS: [&str; 13] = [
+    "timezone",
+    "datestyle",
+    "intervalstyle",
+    "bytea_output",
+    "default_text_search_config",
+    "lc_monetary",
+    "lc_numeric",
+    "lc_time",
+    "max_prepared_transactions",
+    "default_transaction_isolation",
+    "standard_conforming_strings",
+    "array_nulls",
+    "xmloption",
+];
+
+/// A value set for the database or our role hides the server's value.
+const SERVER_SETTINGS: &str = "SELECT name, reset_val AS value FROM pg_settings WHERE lower(name) = ANY ($1) \
+     AND source IN ('default', 'configuration file', 'command line', 'environment variable') \
      UNION SELECT 'default tablespace', spcname FROM pg_database JOIN pg_tablespace t ON t.oid = dattablespace \
      WHERE datname = current_database()";
 
@@ -178,7 +202,6 @@ fn inventory_queries() -> Vec<(Topic, String)> {
         (Topic::Extensions, extensions.to_owned()),
         (Topic::OfferedExtensions, OFFERED_EXTENSIONS.to_owned()),
         (Topic::Locale, LOCALE.to_owned()),
-        (Topic::ServerSettings, SERVER_SETTINGS.to_owned()),
         (Topic::HiddenMappings, HIDDEN_MAPPINGS.to_owned()),
         (Topic::OtherReplication, replication),
         (Topic::ReadOnly, read_only),
@@ -212,6 +235,30 @@ impl Database {
         Ok(inventory)
     }
 
+    /// Uses another session, because this one overrides some of the settings.
+    async fn add_server_settings(&self, inventory: &mut Inventory) -> Result<(), PgError> {
+        let mut config = self.config.clone();
+        config.unpinned = &COMPARED_SETTINGS;
+        let mut session = Connection::connect(&config, Replication::Off).await?;
+        for row in session
+            .query(SERVER_SETTINGS, &[&COMPARED_SETTINGS.as_slice()])
+            .await?
+        {
+            let (name, value): (String, String) = (row.get("name")?, row.get("value")?);
+            inventory.add(Topic::ServerSettings, &name, &value);
+        }
+        Ok(())
+    }
+
+    /// Counts the tables that belong to no extension.
+    pub async fn table_count(&mut self) -> Result<i64, PgError> {
+        let sql = format!(
+            "SELECT count(*) FROM {RELATIONS} WHERE relkind = 'r' \
+             AND c.oid NOT IN (SELECT unnest(extconfig) FROM pg_extension)"
+        );
+        self.connection.query_value(&sql, &[]).await
+    }
+
     /// Returns the tables whose rows a publication does not send.
     pub async fn uncaptured_tables(&mut self, publication: &str) -> Result<Vec<String>, PgError> {
         self.column(&uncaptured(), &[&publication]).await
@@ -225,6 +272,7 @@ impl Database {
             .query_inventory(questions, &[&publication, &slot])
             .await?;
         self.add_globals(&mut inventory).await?;
+        self.add_server_settings(&mut inventory).await?;
         if !self.is_replica_role {
             let what = "the role may not set session_replication_role";
             inventory.add(Topic::Unfenceable, what, "");

@@ -48,6 +48,8 @@ const CHECKSUM_COLUMNS: &str = "range int8, row_count int8, hash_sum numeric";
 /// The result columns of [`Relation::rows_sql`].
 const ROW_COLUMNS: &str = "key_hash int8, row_hash int8, tableoid oid, ctid tid, key text";
 
+const MATERIALIZED_VIEWS: &str = "SELECT ARRAY(SELECT oid::regclass::text FROM pg_class WHERE relkind = 'm' AND relispopulated = $1)";
+
 /// The result of comparing a table.
 #[derive(Debug)]
 pub(crate) struct Outcome {
@@ -144,6 +146,9 @@ impl Pair {
             tables.map_or(Scope::Whole, Scope::Tables),
             "read the schema",
         );
+        let (populated, unpopulated) = self
+            .value_of_both::<Vec<String>>(MATERIALIZED_VIEWS, &[&true], &[&false])
+            .await?;
         let (source, replica) = tokio::join!(
             schema::read(&mut self.source.connection, scope),
             schema::read(&mut self.replica.connection, scope)
@@ -155,7 +160,9 @@ impl Pair {
         self.replica.commit().await?;
         let found = schema::compare(&source, &replica, &mut self.replica.connection).await;
         let found = found.map_err(self.replica.failed(doing))?;
-        Ok(SchemaDifference::classify(&found, tables))
+        let mut found = SchemaDifference::classify(&found, tables);
+        found.extend(SchemaDifference::unpopulated(&populated, &unpopulated));
+        Ok(found)
     }
 
     /// Runs statements on both sides concurrently, and reads both responses even if one fails.

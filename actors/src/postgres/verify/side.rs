@@ -12,8 +12,7 @@ use crate::postgres::{
 };
 
 /// Pins the settings that affect how values are printed or parsed, beyond those set at login.
-const CANONICAL: &str = "SET timezone = 'UTC'; SET lc_monetary = 'C'; SET search_path = ''; \
-     SET quote_all_identifiers = off; SET xmloption = content; SET array_nulls = on";
+const CANONICAL: &str = "SET timezone = 'UTC'; SET lc_monetary = 'C'; SET search_path = ''";
 
 /// Lock timeout. A table that is locked for longer is assumed to be under DDL, and is compared in a
 /// later pass.

@@ -26,6 +26,9 @@ pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Upgrades";
 /// Maximum downtime if the request does not set one.
 const DOWNTIME_MAX: Duration = Duration::from_secs(10);
 
+/// Limits how long a trial restore can hold locks.
+const TRIAL_TIMEOUT_MAX: Duration = Duration::from_secs(600);
+
 /// The upgrades gRPC service. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct UpgradesService {
@@ -56,10 +59,16 @@ impl upgrades_server::Upgrades for UpgradesService {
                     settings: wanted.copy_settings,
                 },
                 sets_identities: wanted.replica_identity_full,
+                trial_timeout: Duration::from_micros(wanted.trial_timeout_micros)
+                    .min(TRIAL_TIMEOUT_MAX),
             };
             Box::pin(upgrades.start(&wanted.source, url, password, options, dry_run)).await
         });
-        let plan = run_operation(&self.replicas.operations, start).await?;
+        let plan = match dry_run {
+            // A plan changes nothing, so it can end with its call and need not delay a shutdown.
+            true => start.await?,
+            false => run_operation(&self.replicas.operations, start).await?,
+        };
         let is_started = !dry_run && !plan.has_errors();
         Ok(Response::new(StartUpgradeResponse {
             checks: plan.checks.into_iter().map(response::check).collect(),

@@ -123,6 +123,9 @@ impl Run {
             let text = "the source has default_transaction_read_only set by another client";
             return Err(failure(&WRONG_STATE, text));
         }
+        self.upgrades
+            .await_new_tables(&pair.source, &mut from)
+            .await?;
         let capture = from.capture(&pair.source.publication).await?;
         let options = StartOptions {
             is_partial: pair.upgrade.is_partial,
@@ -230,6 +233,8 @@ impl Run {
         to.install_fence_triggers().await?;
         to.fence().await?;
         from.install_fence_triggers().await?;
+        // Abort now rather than during the downtime.
+        check_same_capture(from, &source.publication, capture).await?;
         let (sources, replicas) = (
             self.upgrades.sources.secrets(),
             self.upgrades.followers.secrets(),
@@ -293,7 +298,11 @@ impl Run {
         if let Some(console) = &mut console {
             journal.step("pause PgBouncer", console.pause()).await?;
         }
-        journal.step("fence the source", sides.from.fence()).await?;
+        let fence = async {
+            sides.from.fence().await?;
+            sides.from.add_missing_fence_triggers().await
+        };
+        journal.step("fence the source", fence).await?;
         let drain = async {
             sides.report_silent_changes().await?;
             self.drain(sides).await
@@ -307,10 +316,7 @@ impl Run {
         });
         journal.step("check the schemas again", schemas).await?;
         let Sides { pair, from, to, .. } = sides;
-        if from.capture(&pair.source.publication).await? != *capture {
-            let text = "tables were created, dropped or published during the switchover";
-            return Err(failure(&ABORTED, text));
-        }
+        check_same_capture(from, &pair.source.publication, capture).await?;
         let sequences = copy_sequences(from.connection(), to.connection());
         journal.step("set the sequences", sequences).await?;
         let reverse = async {
@@ -327,4 +333,16 @@ impl Run {
         }
         Ok((drained.checkpoint, slot_lsn))
     }
+}
+
+async fn check_same_capture(
+    source: &mut Database,
+    publication: &str,
+    checked: &Capture,
+) -> Result<(), SourceError> {
+    if source.capture(publication).await? == *checked {
+        return Ok(());
+    }
+    let text = "tables were created, dropped or published during the switchover";
+    Err(failure(&ABORTED, text))
 }

@@ -37,6 +37,8 @@ pub struct StartOptions {
     pub globals: Globals,
     /// Tables without a key get `REPLICA IDENTITY FULL` until the upgrade is finished.
     pub sets_identities: bool,
+    /// The time limit for the trial restore of `plan`. Zero skips the trial.
+    pub trial_timeout: Duration,
 }
 
 /// Returns the tables that `--replica-identity-full` changes.
@@ -162,6 +164,14 @@ async fn check_features(
             false => plan.fail(&codes::LEFT_BEHIND, text),
         }
     }
+    if let Some(open) = catalog::long_transactions(to.connection()).await?.first() {
+        let text = format!(
+            "during its downtime, a switchover waits for this transaction on the other server: {open}"
+        );
+        let check = Check::with_code(CheckSeverity::Warning, &codes::TOO_SLOW, text);
+        plan.checks
+            .push(check.next("end the transaction before the switchover"));
+    }
     let ddl = ddl_capture(from.connection(), &source.publication).await?;
     if ddl.captured_by() == DdlRecorder::Disabled {
         plan.warn(&codes::NOT_REPLICATED, "DDL is not captured");
@@ -172,7 +182,11 @@ async fn check_features(
 impl Upgrades {
     /// Waits for the agent to publish the tables of a recent migration, or to report them as not
     /// captured.
-    async fn await_new_tables(&self, source: &Source, from: &mut Database) -> Result<(), PgError> {
+    pub(super) async fn await_new_tables(
+        &self,
+        source: &Source,
+        from: &mut Database,
+    ) -> Result<(), PgError> {
         let spec = TableSpec::new(&source.tables, &source.exclude);
         let unpublished = MissingReason::NotPublished.to_string();
         let deadline = Instant::now() + NEW_TABLES_WAIT_MAX;
@@ -223,7 +237,7 @@ impl Upgrades {
         }
         // Require an empty database, so that a wrong address cannot make an unrelated database
         // read-only.
-        let tables = theirs.count(Topic::Uncaptured) + theirs.count(Topic::Unlogged);
+        let tables = to.table_count().await?;
         if is_new && tables > 0 {
             plan.fail(
                 &NOT_EMPTY,

@@ -3,18 +3,23 @@
 //!
 //! An unreachable database does not block the operation. The objects left there are reported.
 
+use std::time::Duration;
+
 use pgcapture_actors::postgres::{Config, upgrade::Database};
 use pgcapture_engine::{
     apply::upgrade::listed,
     cluster::{OperatorMessage, Source, UpgradeCommand},
-    codes::upgrade::LEFT_OVER,
+    codes::upgrade::{LEFT_OVER, WRONG_STATE},
 };
+use tokio::time::timeout;
 
 use super::{Pair, Upgrades, failure, opening::try_cleanup};
 use crate::{
     followers::Followers,
     sources::{SourceError, is_same_address},
 };
+
+const LOCK_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn lines(left: &[OperatorMessage]) -> impl Iterator<Item = String> {
     left.iter().map(|it| format!("{} {}", it.code, it.text))
@@ -36,7 +41,7 @@ impl Upgrades {
     ///
     /// # Errors
     ///
-    /// Fails during a switchover, or if the change cannot be committed.
+    /// Fails during a switchover, while the other database is locked, or if the change cannot be committed.
     pub async fn finish(&self, pair: &Pair, dry_run: bool) -> Result<Vec<String>, SourceError> {
         let Pair {
             source, replica, ..
@@ -51,9 +56,32 @@ impl Upgrades {
                 .to_owned(),
         ];
         if !dry_run {
+            Box::pin(self.check_unlocked(pair)).await?;
             actions.extend(lines(&Box::pin(self.end(pair)).await?));
         }
         Ok(actions)
+    }
+
+    /// Fails if a long transaction would interrupt the cleanup of the other database, which cannot be
+    /// repeated once the upgrade has ended.
+    async fn check_unlocked(&self, pair: &Pair) -> Result<(), SourceError> {
+        let holder = async {
+            let config = self.followers.connection_of(&pair.replica)?;
+            let mut other = Database::connect(&config).await?;
+            Ok::<_, SourceError>(other.fence_lock_holder().await?)
+        };
+        // The cleanup itself reports an unreachable database.
+        let Ok(Ok(Some(holder))) = timeout(LOCK_CHECK_TIMEOUT, holder).await else {
+            return Ok(());
+        };
+        Err(SourceError::Checks {
+            error_code: &WRONG_STATE,
+            text: format!(
+                "the upgrade was not finished: in {}, {holder}",
+                pair.replica.url
+            ),
+            next: "end that transaction or wait for it, then run the command again".to_owned(),
+        })
     }
 
     async fn end(&self, pair: &Pair) -> Result<Vec<OperatorMessage>, SourceError> {

@@ -18,6 +18,7 @@ use super::{
     checks::{NEW_TABLES_WAIT_MAX, StartOptions, keyless_tables},
     failure,
     opening::try_cleanup,
+    trial::check_restore,
 };
 use crate::{
     followers::{AddedFollower, FollowerSpec},
@@ -84,6 +85,11 @@ impl Upgrades {
         };
         copy.checks.retain(|check| !is_fixed(&check.code));
         plan.checks.extend(copy.checks);
+        if dry_run && is_new && !plan.has_errors() && !options.trial_timeout.is_zero() {
+            let config = self.sources.connection_of(&source)?;
+            let checked = check_restore(&mut plan, &config, &source.publication, &other, options);
+            Box::pin(checked).await?;
+        }
         if dry_run || plan.has_errors() {
             return Ok(plan);
         }

@@ -1,4 +1,5 @@
-//! `upgrade plan` names the parts of a database that belong to its server or to an extension.
+//! `upgrade plan` names the parts of a database that belong to its server or to an extension, or that the new
+//! server rejects.
 
 use pgcapture_harness::{Result, Server};
 
@@ -16,10 +17,12 @@ async fn changes_that_pg_dump_omits_are_named_until_they_are_repeated() -> Resul
     let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
     let (old, node) = (&harness.server, &harness.node);
     let schema = "CREATE EXTENSION unaccent; CREATE EXTENSION citext; GRANT EXECUTE ON FUNCTION pg_reload_conf TO pg_monitor; \
-         CREATE TABLE texts (v text PRIMARY KEY, words tsvector GENERATED ALWAYS AS (to_tsvector('german', v)) STORED)";
+         CREATE TABLE texts (v text PRIMARY KEY, words tsvector GENERATED ALWAYS AS (to_tsvector('german', v)) STORED); \
+         CREATE TABLE units (n numeric PRIMARY KEY, squared numeric GENERATED ALWAYS AS (n ^ 2) STORED)";
     harness.captures(schema, "").await?;
     old.sql(CHANGES).await?;
-    let plan = "upgrade plan shop --to $NEW # computed again … public.texts.words";
+    let plan =
+        "upgrade plan shop --to $NEW # computed again … public.texts.words … public.units.squared";
     node.run(&format!(
         "{plan} … must repeat … mine() … unaccent(text) … english … german … french_stem"
     ))
@@ -52,8 +55,17 @@ async fn a_grant_on_a_routine_that_the_new_extension_lacks_fails_the_plan() -> R
     assert!(plan.stdout.contains(finding), "{plan:?}");
 
     new.sql("CREATE SCHEMA pgcapture_trial").await?;
-    node.run("upgrade plan shop --to $NEW # trial installation failed … already exists")
+    // The trial restore still finds the grant.
+    let plan = node
+        .run("upgrade plan shop --to $NEW --timeout 2m # 3: 1 check(s) failed")
         .await?;
+    for finding in [
+        "trial installation failed",
+        "already exists",
+        "rejects GRANT",
+    ] {
+        assert!(plan.stdout.contains(finding), "{plan:?}");
+    }
     new.sql("DROP SCHEMA pgcapture_trial").await?;
 
     new.sql(extension).await?;
@@ -62,5 +74,47 @@ async fn a_grant_on_a_routine_that_the_new_extension_lacks_fails_the_plan() -> R
     let may_reset =
         "SELECT has_function_privilege('pg_monitor', 'pg_stat_statements_reset()', 'EXECUTE')";
     assert_eq!(new.value(may_reset).await?, "t");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_trial_restore_names_a_rejected_object_and_leaves_nothing() -> Result<()> {
+    let (Some(old), Some(new)) = (
+        Server::setup().with_major(..=14)?,
+        Server::setup().with_major(18..)?,
+    ) else {
+        return Ok(());
+    };
+    let (harness, new) = servers(old, new).await?;
+    let (old, node) = (&harness.server, &harness.node);
+    // PostgreSQL 15 removed datlastsysoid and pg_is_in_backup().
+    let schema = format!(
+        "CREATE ROLE app; SET ROLE app; {T}; CREATE VIEW v AS SELECT datlastsysoid FROM pg_database; \
+         CREATE POLICY p ON t USING (pg_is_in_backup()); \
+         CREATE FUNCTION one() RETURNS int IMMUTABLE LANGUAGE plpgsql \
+          AS $$ BEGIN ASSERT current_user = 'app'; RETURN 1; END $$; \
+         ALTER TABLE t ADD g int GENERATED ALWAYS AS (one()) STORED; CREATE INDEX ON t ((id + one())); RESET ROLE"
+    );
+    harness.captures(&schema, "").await?;
+    let plan = "upgrade plan shop --to $NEW --copy-roles --timeout 2m";
+    for (object, fix) in [
+        (r#"CREATE VIEW "public"."v""#, "DROP VIEW v"),
+        (r#"CREATE POLICY "p""#, "DROP POLICY p ON t"),
+    ] {
+        let failed = node.run(&format!("{plan} # 3: 1 check(s) failed")).await?;
+        assert!(failed.stdout.contains(object), "{failed:?}");
+        old.sql(fix).await?;
+    }
+
+    node.run(&format!("{plan} # accepted the schema")).await?;
+    let left = "SELECT concat(to_regrole('app'), to_regclass('t'), to_regnamespace('pgcapture'))";
+    assert_eq!(new.value(left).await?, "");
+
+    let exhaust = "CREATE FUNCTION exhaust() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN RAISE out_of_memory; END'; \
+         CREATE EVENT TRIGGER exhaust ON ddl_command_start WHEN TAG IN ('CREATE INDEX') EXECUTE FUNCTION exhaust(); \
+         ALTER EVENT TRIGGER exhaust ENABLE ALWAYS";
+    new.sql(exhaust).await?;
+    node.run(&format!("{plan} # did not finish … out_of_memory"))
+        .await?;
     Ok(())
 }

@@ -1,6 +1,8 @@
 //! An upgrade either migrates everything or reports what it leaves behind, and removes its own
 //! objects at the end.
 
+use std::path::Path;
+
 use anyhow::ensure;
 use pgcapture_harness::{CommandOutput, Harness, Node, Result, Server, ServerSetup};
 use tokio::process::Command;
@@ -19,8 +21,13 @@ const OURS: &str = "SELECT concat_ws(' ', (SELECT string_agg(nspname, ' ') FROM 
 
 pub(super) async fn servers(old: ServerSetup, new: ServerSetup) -> Result<(Harness, Server)> {
     let (old, new) = tokio::try_join!(old.start(), new.start())?;
-    let node =
-        Node::setup(PROGRAM).environment("PGCAPTURE_PG_BIN", &old.programs().to_string_lossy());
+    let programs = old.programs().to_owned();
+    with_node(old, new, &programs).await
+}
+
+/// Starts a node that uses the `pg_dump` in `programs`.
+async fn with_node(old: Server, new: Server, programs: &Path) -> Result<(Harness, Server)> {
+    let node = Node::setup(PROGRAM).environment("PGCAPTURE_PG_BIN", &programs.to_string_lossy());
     let mut harness = Harness::with(old, node.start().await?)?;
     harness.node.set("NEW", &new.url("postgres"));
     Ok((harness, new))
@@ -55,7 +62,7 @@ async fn upgrade_options_migrate_a_complex_database_from_14_to_18_and_back() -> 
     let options = "--to $NEW --copy-roles --copy-settings --replica-identity-full";
     let plan = format!(
         "upgrade start shop --to $NEW # 3: PGC-U03 … events_1 … --copy-settings … role app … public.posts … store OIDs … public.system_user.relations
-         upgrade plan shop {options} # start copies … 0 errors"
+         upgrade plan shop {options} --timeout 2m # start copies … accepted the schema … 0 errors"
     );
     harness.node.run(&plan).await?;
     assert_eq!(new.value("SELECT to_regrole('app') IS NULL").await?, "t");
@@ -315,10 +322,8 @@ async fn objects_that_only_one_version_has_are_named_and_halt_nothing() -> Resul
     };
     let (old, new) = tokio::try_join!(old.start(), new.start())?;
     // An older pg_dump writes the UNLOGGED that PostgreSQL 18 rejects for a partitioned table.
-    let node =
-        Node::setup(PROGRAM).environment("PGCAPTURE_PG_BIN", &new.programs().to_string_lossy());
-    let mut harness = Harness::with(old, node.start().await?)?;
-    harness.node.set("NEW", &new.url("postgres"));
+    let programs = new.programs().to_owned();
+    let (harness, new) = with_node(old, new, &programs).await?;
     let (old, node) = (&harness.server, &harness.node);
     let schema = "CREATE UNLOGGED TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id); \
          CREATE TABLE p1 PARTITION OF p DEFAULT; CREATE EXTENSION pgcrypto; \

@@ -15,8 +15,11 @@ pub type ObjectId = (u32, u32);
 const RELATION_ENTRIES: [&str; 3] = ["TABLE ATTACH ", "INDEX ATTACH ", "SEQUENCE OWNED BY "];
 
 /// pgcapture's own entries that are not inside the `pgcapture` schema.
-const PGCAPTURE_ENTRIES: [&str; 4] = [
-    "EVENT TRIGGER - pgcapture_",
+const PGCAPTURE_ENTRIES: [&str; 7] = [
+    "EVENT TRIGGER - pgcapture_start_",
+    "EVENT TRIGGER - pgcapture_end_",
+    "EVENT TRIGGER - pgcapture_drop_",
+    "EVENT TRIGGER - pgcapture_rewrite_",
     "EVENT TRIGGER - !pgcapture_",
     "EXTENSION - pgcapture ",
     "COMMENT - EXTENSION \"pgcapture\" ",
@@ -38,8 +41,9 @@ pub struct RequiredObjects {
 #[must_use]
 pub fn choose(list: &str, needed: &RequiredObjects) -> String {
     let relations = needed.relations.iter();
+    // The list has spaces instead of line breaks.
     let relations: BTreeSet<String> = relations
-        .map(|name| format!("{} {}", name.schema, name.table))
+        .map(|name| format!("{} {}", name.schema, name.table).replace(['\r', '\n'], " "))
         .collect();
     let is_needed = |line: &&str| match entry(line) {
         Some(((SCHEMAS, _), _)) | None => false,
@@ -86,7 +90,7 @@ fn names_relation(named: &str, relations: &BTreeSet<String>) -> bool {
 /// Returns the statements of a script printed by `pg_restore`. Strips the `psql` meta-commands, and
 /// the settings, which an older server may not support.
 #[must_use]
-pub fn statements(script: &str) -> &str {
+pub(super) fn statements(script: &str) -> &str {
     // The second form is that of `--verbose`.
     let headings = ["\n--\n-- Name: ", "\n--\n-- TOC entry "];
     let Some(start) = headings.iter().filter_map(|it| script.find(it)).min() else {

@@ -36,6 +36,29 @@ pub enum Step<'a> {
     Guarded(&'a GuardedEntry, Vec<&'a str>),
 }
 
+/// Maximum number of tokens in a label, including whitespace.
+const LABEL_TOKENS_MAX: usize = 30;
+
+impl Step<'_> {
+    /// Returns the start of the statement, which names its object. It ends before any literal, which
+    /// could be a secret.
+    #[must_use]
+    pub fn label(&self) -> String {
+        let statement = match self {
+            Self::Direct(statement) => statement,
+            Self::Guarded(_, statements) => statements.first().copied().unwrap_or_default(),
+        };
+        let start = Tokens(statement)
+            .take(LABEL_TOKENS_MAX)
+            .take_while(|token| {
+                let is_literal = token.kind == Kind::Quoted && !token.text.starts_with('"');
+                !is_literal && !matches!(token.text, "(" | "AS")
+            });
+        let start: String = start.map(|token| token.text).collect();
+        Vec::from_iter(start.split_whitespace()).join(" ")
+    }
+}
+
 /// Splits the output of `pg_restore --verbose` for an archive with quoted identifiers. Drops the headings, so that
 /// equal schemas give equal steps.
 #[must_use]
@@ -114,6 +137,17 @@ mod tests {
             needs: "[]".to_owned(),
         };
         ([(key, entry.clone())].into(), entry)
+    }
+
+    #[test]
+    fn a_label_ends_before_the_definition() {
+        for (label, rest) in [
+            ("CREATE VIEW \"a(\".\"AS\"", " AS\n SELECT 1"),
+            ("CREATE SERVER \"s\" OPTIONS", " (password 'secret')"),
+            ("COMMENT ON TABLE \"t\" IS", " 'secret'"),
+        ] {
+            assert_eq!(Step::Direct(&format!("{label}{rest}")).label(), label);
+        }
     }
 
     #[test]

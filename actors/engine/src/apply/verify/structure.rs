@@ -52,6 +52,26 @@ impl SchemaDifference {
         });
         classified.collect()
     }
+
+    /// Lists the materialized views that have rows only on the source. They are allowed differences,
+    /// because `REFRESH` is not replicated and queries on such a view fail.
+    #[must_use]
+    pub fn unpopulated(
+        populated_on_source: &[String],
+        unpopulated_on_replica: &[String],
+    ) -> Vec<Self> {
+        let views = unpopulated_on_replica
+            .iter()
+            .filter(|it| populated_on_source.contains(it));
+        let differences = views.map(|view| Self {
+            is_allowed: true,
+            kind: Difference::Changed,
+            text: format!(
+                "materialized view {view} is not populated in the replica; refresh it there"
+            ),
+        });
+        differences.collect()
+    }
 }
 
 /// The result of the schema comparison.

@@ -1,0 +1,116 @@
+//! Restores the whole schema without rows in a transaction that is rolled back, to find a statement
+//! that the initial copy would fail on.
+
+use pgcapture_engine::{apply::fallback::is_transient, codes::initial_copy as codes};
+
+use super::{
+    Archive, CopyError, Plan, Programs, Scope, Section, Target,
+    target::{SETTINGS, free_constraint_names_sql},
+    whole,
+};
+use crate::postgres::{Config, Connection, PgError, Replication};
+
+/// The source's schema, ready for a trial restore.
+#[derive(Debug)]
+pub(in crate::postgres) struct TrialRestore {
+    /// Stays in the archive's snapshot.
+    source: Connection,
+    plan: Plan,
+    archive: Archive,
+}
+
+impl TrialRestore {
+    /// Dumps the schema. `replica` must not be in a transaction.
+    pub(in crate::postgres) async fn prepare(
+        config: &Config,
+        publication: &str,
+        replica: &mut Connection,
+    ) -> Result<Self, CopyError> {
+        let snapshot = export_snapshot(config).await;
+        let (mut source, snapshot) = snapshot.map_err(CopyError::on_source("take a snapshot"))?;
+        let scope = Scope {
+            publication: publication.to_owned(),
+            tables: Vec::new(),
+            is_whole: true,
+        };
+        let mut plan = Plan::of(&mut source, &scope).await?;
+        plan.adapt(&mut source, replica).await?;
+        let programs = Programs::find(source.server_version()).await?;
+        let archive = Archive::read(programs, config, &snapshot, &plan).await?;
+        Ok(Self {
+            source,
+            plan,
+            archive,
+        })
+    }
+
+    /// Restores the schema in the open transaction of `replica`, and rolls that back.
+    ///
+    /// # Errors
+    ///
+    /// [`codes::SCHEMA_REJECTED`] for the first statement that fails. The trial cannot continue with
+    /// savepoints, because the guard recognizes new objects by the transaction's own ID.
+    pub(in crate::postgres) async fn run(mut self, replica: Connection) -> Result<(), CopyError> {
+        let mut target = Target {
+            connection: replica,
+        };
+        let [tables, indexes] = self.sections(&mut target).await?;
+        // Release the source's snapshot and locks before the slow part.
+        drop(self);
+        let restored = async {
+            execute(&mut target, SETTINGS, "the session's settings").await?;
+            restore(&mut target, &tables).await?;
+            let renames = free_constraint_names_sql(&indexes.sql);
+            execute(&mut target, &renames, "renaming a NOT NULL constraint").await?;
+            restore(&mut target, &indexes).await
+        };
+        let restored = restored.await;
+        let undone = target.connection.batch_execute("ROLLBACK").await;
+        restored.and(undone.map_err(CopyError::on_target("roll back")))
+    }
+
+    async fn sections(&mut self, target: &mut Target) -> Result<[Section; 2], CopyError> {
+        let (source, archive) = (&mut self.source, &self.archive);
+        // As in the initial copy, check the archive's own snapshot for code that would run as a superuser.
+        let mut obstacles = whole::obstacles(source, &mut target.connection, &self.plan).await?;
+        obstacles.retain(|it| it.error_code().code != codes::REFERS_TO_UNCAPTURED.code);
+        if let Some(obstacle) = obstacles.pop() {
+            return Err(obstacle);
+        }
+        let guarded = target.guarded_entries(source, &self.plan).await?;
+        let templates = target.column_templates(source).await?;
+        Ok([
+            archive.section("pre-data", &guarded, &templates).await?,
+            archive.section("post-data", &guarded, &templates).await?,
+        ])
+    }
+}
+
+/// Unlike the snapshot of a copy, this one has no position, so it needs no slot and waits for no transaction.
+async fn export_snapshot(config: &Config) -> Result<(Connection, String), PgError> {
+    let config = config.clone().with_application_name("pgcapture/copy");
+    let mut source = Connection::connect(&config, Replication::Off).await?;
+    source.enable_disconnect_check().await?;
+    let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL search_path = ''";
+    source.batch_execute(begin).await?;
+    let name = source.query_value("SELECT pg_export_snapshot()", &[]);
+    let name = name.await?;
+    Ok((source, name))
+}
+
+async fn restore(target: &mut Target, section: &Section) -> Result<(), CopyError> {
+    for statement in &section.statements {
+        execute(target, &statement.sql, &statement.label).await?;
+    }
+    Ok(())
+}
+
+async fn execute(target: &mut Target, sql: &str, label: &str) -> Result<(), CopyError> {
+    match target.connection.batch_execute(sql).await {
+        Err(PgError::Server(error)) if !is_transient(&error.sqlstate) => {
+            let text = format!("the new database rejects {label}: {error}");
+            Err(CopyError::check(&codes::SCHEMA_REJECTED, text))
+        }
+        result => result.map_err(CopyError::on_target("restore the schema")),
+    }
+}

@@ -1,0 +1,72 @@
+//! Settings, privileges and sessions outside the schema that affect an upgrade.
+
+use pgcapture_harness::{Result, Server};
+
+use super::complete::servers;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_plan_names_differing_defaults_extra_access_and_roles_that_ignore_the_fence()
+-> Result<()> {
+    let old = Server::setup().setting("datestyle", "dmy");
+    let (harness, new) = servers(old, Server::setup().newer()).await?;
+    let extension = "CREATE ROLE app LOGIN; CREATE EXTENSION citext; CREATE TABLE member (id int PRIMARY KEY); \
+                     ALTER EXTENSION citext ADD TABLE member";
+    harness.captures(extension, "").await?;
+    let changes =
+        "CREATE INDEX mine ON member (id); ALTER ROLE app SET default_transaction_read_only = off";
+    harness.server.sql(changes).await?;
+    let extras = "ALTER TABLE member RENAME TO configuration; \
+                  UPDATE pg_extension SET extconfig = ARRAY['configuration'::regclass] WHERE extname = 'citext'; \
+                  GRANT pg_monitor TO app; ALTER DATABASE postgres SET work_mem = '9MB'";
+    new.sql(&format!("{extension}; {extras}")).await?;
+    let plan = "upgrade plan shop --to $NEW # 3: 1 check(s) failed";
+    let report = harness.node.run(plan).await?.stdout;
+    for finding in [
+        "ALTER ROLE app RESET default_transaction_read_only",
+        "DateStyle from ISO, DMY to ISO, MDY",
+        "only in the other database: setting work_mem",
+        "only on the other server: membership of app in pg_monitor",
+        "must repeat in the other database: index public.mine",
+    ] {
+        assert!(report.contains(finding), "{finding}: {report}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_partition_is_fenced_and_a_long_reader_postpones_finish() -> Result<()> {
+    let (harness, _new) = servers(Server::setup(), Server::setup().newer()).await?;
+    let (old, node) = (&harness.server, &harness.node);
+    let schema = "CREATE TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id); GRANT INSERT ON p TO PUBLIC; \
+                  REVOKE SELECT ON pg_db_role_setting FROM PUBLIC";
+    harness.captures(schema, "").await?;
+    node.run("upgrade start shop --to $NEW").await?;
+
+    // The fence waits for this transaction, after the triggers were installed.
+    let holder = old.session("template1").await?;
+    holder
+        .sql("BEGIN; ALTER DATABASE postgres SET work_mem = '5MB'")
+        .await?;
+    let cutover = node.start("upgrade cutover shop --no-verify --max-downtime 60s")?;
+    cutover.until_output("catch up").await?;
+    old.sql("CREATE TABLE late PARTITION OF p DEFAULT").await?;
+    old.sql("SET LOCAL ROLE pg_monitor; INSERT INTO p VALUES (1)")
+        .await?;
+    holder.sql("ROLLBACK").await?;
+    node.run("upgrade status shop --until done # cutover, done")
+        .await?;
+    let write = old.sql("BEGIN READ WRITE; DELETE FROM late; COMMIT").await;
+    assert!(
+        format!("{write:?}").contains("takes no writes"),
+        "{write:?}"
+    );
+
+    let reader = old.session("postgres").await?;
+    reader.sql("BEGIN; TABLE late; SELECT pg_sleep(2)").await?;
+    node.run("upgrade finish shop --yes # 7: holds a lock on public.late")
+        .await?;
+    reader.sql("COMMIT").await?;
+    node.run("upgrade finish shop --yes").await?;
+    assert_eq!(old.value("SELECT to_regnamespace('pgcapture')").await?, "");
+    Ok(())
+}
