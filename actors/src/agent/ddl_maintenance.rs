@@ -1,6 +1,6 @@
 //! Keeps a source's event triggers up to date and configures which new tables they publish.
 
-use pgcapture_engine::codes::source::{DDL_MISSING, DDL_OUTDATED, NAME};
+use pgcapture_engine::codes::source::{DDL_ALTERED, DDL_MISSING, DDL_OUTDATED, NAME};
 use tracing::{debug, info};
 
 use super::{host::CaptureSpec, parts::PipelineParts, status::Diagnostic, warnings};
@@ -8,8 +8,8 @@ use crate::postgres::{
     Connection, PgError,
     catalog::pglogical::selection_of_slot,
     ddl::{
-        DdlCapture, ddl_capture, empty_spares, maintain_ddl_capture, set_patterns_sql,
-        trigger_setting_resets, update_ddl_capture,
+        DdlCapture, DdlRecorder, are_triggers_altered, ddl_capture, empty_spares,
+        maintain_ddl_capture, set_patterns_sql, trigger_setting_resets, update_ddl_capture,
     },
 };
 
@@ -27,6 +27,7 @@ pub(super) async fn run(
     let steps = async {
         warn_if_switched_off(parts, connection, *ddl).await?;
         update(parts, connection, ddl).await?;
+        warn_if_altered(parts, connection, wanted, *ddl).await?;
         Ok(!ddl.is_current() || configure_triggers(parts, connection, wanted).await?)
     };
     match steps.await {
@@ -58,6 +59,26 @@ async fn warn_if_switched_off(
         next: resets.join(" "),
     });
     warnings::update(parts, &[DDL_MISSING.code], Vec::from_iter(warning));
+    Ok(())
+}
+
+/// Warns if replicas may lack DDL that ran while an event trigger was disabled.
+async fn warn_if_altered(
+    parts: &PipelineParts,
+    connection: &mut Connection,
+    wanted: &CaptureSpec,
+    ddl: DdlCapture,
+) -> Result<(), PgError> {
+    let uses_triggers =
+        ddl.is_published && !ddl.is_outdated && ddl.recorder != DdlRecorder::Extension;
+    let is_altered =
+        wanted.has_replicas && uses_triggers && are_triggers_altered(connection).await?;
+    let warning = is_altered.then(|| Diagnostic {
+        code: DDL_ALTERED.code,
+        text: format!("{}, so replicas may lack some DDL", DDL_ALTERED.title),
+        next: DDL_ALTERED.next.replace(NAME, &parts.spec.source),
+    });
+    warnings::update(parts, &[DDL_ALTERED.code], Vec::from_iter(warning));
     Ok(())
 }
 

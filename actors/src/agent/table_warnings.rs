@@ -31,7 +31,7 @@ pub(super) fn all(
 ) -> Vec<Diagnostic> {
     let warnings = [
         identity_warning(coverage),
-        missing(&outcome.missing),
+        missing(outcome),
         partial(publication, &outcome.partial),
         renamed(publication, outcome.restore_via_root.as_deref()),
         unfinished(detaches),
@@ -58,15 +58,16 @@ fn identity_warning(coverage: &Coverage) -> Option<Diagnostic> {
     })
 }
 
-/// Returns the warning for selected tables that could be captured but are not.
-fn missing(missing: &[Missing]) -> Option<Diagnostic> {
-    let is_possible = |why: &MissingReason| {
-        !matches!(
-            why,
-            MissingReason::Unlogged | MissingReason::Foreign | MissingReason::NoPartition
-        )
+/// Returns the warning for selected tables that are not captured, but could be or used to be.
+fn missing(outcome: &Outcome) -> Option<Diagnostic> {
+    let is_possible = |it: &&Missing| {
+        outcome.made_unlogged.contains(&it.table)
+            || !matches!(
+                it.reason,
+                MissingReason::Unlogged | MissingReason::Foreign | MissingReason::NoPartition
+            )
     };
-    let missing = missing.iter().filter(|it| is_possible(&it.reason));
+    let missing = outcome.missing.iter().filter(is_possible);
     let missing: Vec<_> = missing.collect();
     let names = missing
         .iter()

@@ -289,6 +289,19 @@ pub async fn trigger_setting_resets(connection: &mut Connection) -> Result<Vec<S
     }
 }
 
+/// Returns whether one of the event triggers is disabled, or may have been since its installation.
+///
+/// `ALTER EVENT TRIGGER` rewrites a trigger's catalog row, but not its dependency. Two harmless causes are
+/// ignored: `REASSIGN OWNED` also rewrites the function's row, and a restore creates and enables
+/// each trigger in separate transactions.
+pub async fn are_triggers_altered(connection: &mut Connection) -> Result<bool, PgError> {
+    let sql = "SELECT (bool_or(evtenabled <> 'A') OR count(DISTINCT d.xmin::text) = 1 \
+          AND bool_or(e.xmin <> d.xmin AND e.xmin <> f.xmin)) IS TRUE \
+         FROM pg_event_trigger e JOIN pg_proc f ON f.oid = evtfoid JOIN pg_namespace n ON n.oid = pronamespace \
+         JOIN pg_depend d ON (classid, objid, deptype) = (e.tableoid, e.oid, 'n') WHERE nspname = 'pgcapture'";
+    connection.query_value(sql, &[]).await
+}
+
 /// Returns the login roles whose `pg_dump` would fail once DDL capture is installed.
 pub async fn roles_losing_backups(connection: &mut Connection) -> Result<Vec<String>, PgError> {
     connection

@@ -73,6 +73,8 @@ pub struct Outcome {
     pub add: Vec<TableName>,
     /// Selected tables whose changes are not captured.
     pub missing: Vec<Missing>,
+    /// Tables that the event triggers have removed from the publication for `SET UNLOGGED`.
+    pub made_unlogged: BTreeSet<TableName>,
     /// Changes that the publication omits unexpectedly.
     pub partial: Partial,
     /// The statement that restores `publish_via_partition_root` to its value at the first poll, if
@@ -145,6 +147,7 @@ impl TableWatch {
         Outcome {
             add,
             missing,
+            made_unlogged: made_unlogged(found),
             partial: if is_meant {
                 Partial::default()
             } else {
@@ -187,6 +190,14 @@ impl TableWatch {
             .cloned()
             .collect()
     }
+}
+
+fn made_unlogged(found: &PublicationSnapshot<'_>) -> BTreeSet<TableName> {
+    let tables = found
+        .tables
+        .iter()
+        .filter(|it| !it.is_logged && found.waiting.contains(&it.oid));
+    tables.map(|it| it.name.clone()).collect()
 }
 
 fn restore_via_root(found: &PublicationSnapshot<'_>, via_root: bool) -> Option<String> {
