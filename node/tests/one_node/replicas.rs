@@ -9,9 +9,11 @@ mod partial_schema;
 mod privileges;
 mod regression;
 mod repair;
+mod rows;
 mod schema;
 mod spares;
 mod views;
+mod warnings;
 
 use pgcapture_harness::{Harness, Result, Server};
 

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, env, path::Path};
 
 use anyhow::ensure;
-use pgcapture_harness::{CommandOutput, Harness, Node, Result, Server, until};
+use pgcapture_harness::{CommandOutput, Harness, Node, Result, Server, ServerSetup, until};
 use tokio::process::Command;
 
 use crate::PROGRAM;
@@ -38,7 +38,16 @@ impl Pair {
         if let Some(bin) = env::var_os("PGCAPTURE_REPLICA_PG_BIN") {
             replica = replica.programs(Path::new(&bin));
         }
-        let (source, replica) = tokio::try_join!(Server::start(), replica.start())?;
+        Self::on(Server::setup(), replica, schema, options).await
+    }
+
+    pub(super) async fn on(
+        source: ServerSetup,
+        replica: ServerSetup,
+        schema: &str,
+        options: &str,
+    ) -> Result<Self> {
+        let (source, replica) = tokio::try_join!(source.start(), replica.start())?;
         let node = Node::setup(PROGRAM)
             .environment("PGCAPTURE_PG_BIN", &source.programs().to_string_lossy());
         let mut harness = Harness::with(source, node.start().await?)?;

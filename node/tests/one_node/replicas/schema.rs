@@ -184,3 +184,40 @@ async fn a_replica_may_have_partitions_and_triggers_of_its_own() -> Result<()> {
     source.sql("TRUNCATE t CASCADE").await?;
     replica.until("SELECT count(*) FROM lines", "0").await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn legacy_settings_of_either_database_change_no_literal_and_no_value() -> Result<()> {
+    // A table with an array of enums is copied in text form.
+    let schema = r"CREATE TYPE mood AS ENUM ('ok');
+        CREATE TABLE t (id int PRIMARY KEY, moods mood[], path text DEFAULT 'C:\it''s\' CHECK (path ~ '^\w'),
+            list text[] DEFAULT '{NULL}', fragment xml DEFAULT 'a<b/>', bytes bytea DEFAULT '\x01',
+            day text DEFAULT '12/31/2024' CHECK (day::date > '2000-01-01'));
+        COMMENT ON TABLE t IS 'a\b'; INSERT INTO t VALUES (1);
+        ALTER DATABASE postgres SET standard_conforming_strings = off";
+    let Some(setup) = Server::setup().with_major(..=18)? else {
+        return Ok(());
+    };
+    let pair = Pair::on(setup.clone(), setup, schema, "").await?;
+    let legacy = "ALTER DATABASE postgres SET array_nulls = off; ALTER DATABASE postgres SET xmloption = document";
+    pair.replica.sql(legacy).await?;
+    pair.follow("--whole-schema").await?;
+    pair.harness.server.sql("INSERT INTO t VALUES (2)").await?;
+    pair.harness.node.run("replica verify r1").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn names_that_the_archive_prints_ambiguously_are_copied() -> Result<()> {
+    let schema = "CREATE TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id); \
+         CREATE TABLE \"two\nlines\" PARTITION OF p DEFAULT; INSERT INTO p VALUES (1); \
+         CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END'; \
+         CREATE EVENT TRIGGER pgcapture_audit ON sql_drop EXECUTE FUNCTION audit()";
+    let pair = Pair::of(schema, "").await?;
+    pair.follow("").await?;
+    assert_eq!(pair.replica.value("TABLE p").await?, "1");
+    pair.harness.node.run("replica rm r1 --yes").await?;
+    pair.replica.sql("DROP TABLE p").await?;
+    pair.follow("--whole-schema").await?;
+    let triggers = "SELECT string_agg(evtname, ' ') FROM pg_event_trigger";
+    assert_eq!(pair.replica.value(triggers).await?, "pgcapture_audit");
+    Ok(())
+}

@@ -1,6 +1,6 @@
 //! Materialized views that are created while the replica's tables differ from the source's.
 
-use pgcapture_harness::Result;
+use pgcapture_harness::{Result, Server};
 
 use super::pair::Pair;
 
@@ -61,5 +61,30 @@ async fn a_view_that_cannot_be_refreshed_is_named_or_left_unpopulated() -> Resul
     pair.until_applied().await?;
     let unpopulated = "SELECT count(*) FROM pg_matviews WHERE NOT ispopulated";
     assert_eq!(pair.replica.value(unpopulated).await?, "4");
+    let verify =
+        "replica verify r1 # allowed … materialized view public.of_session is not populated";
+    pair.harness.node.run(verify).await?;
     pair.until_equal().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refresh_uses_the_search_path_of_the_source_database() -> Result<()> {
+    // From PostgreSQL 17 on, a refresh ignores the search path.
+    let Some(setup) = Server::setup().with_major(..=16)? else {
+        return Ok(());
+    };
+    let schema = format!(
+        "{SCHEMA}; CREATE SCHEMA lib; CREATE FUNCTION lib.one() RETURNS int RETURN 1; \
+         CREATE FUNCTION outer_one() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN one(); END'; \
+         ALTER DATABASE postgres SET search_path = public, lib"
+    );
+    let pair = Pair::on(setup.clone(), setup, &schema, "").await?;
+    pair.follow("--whole-schema").await?;
+    let migration = "SET search_path = public, lib; ALTER TABLE t ADD r float DEFAULT random(); \
+         CREATE MATERIALIZED VIEW v AS SELECT r + outer_one() FROM t";
+    pair.harness.server.sql(migration).await?;
+    pair.until_applied().await?;
+    let expected = pair.harness.server.value("TABLE v").await?;
+    assert_eq!(pair.replica.value("TABLE v").await?, expected);
+    Ok(())
 }

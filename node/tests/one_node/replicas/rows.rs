@@ -1,0 +1,74 @@
+//! Row changes that pgoutput describes incompletely, or that a plain statement cannot apply.
+
+use pgcapture_harness::{Result, Server, skip};
+
+use super::pair::Pair;
+
+/// An expression for a value that is TOASTed.
+const LONG: &str = "(SELECT string_agg(md5(g::text), '') FROM generate_series(1, 1000) g)";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unusual_keys_and_values_are_replicated() -> Result<()> {
+    let schema = format!(
+        "CREATE TABLE full_root (id int PRIMARY KEY, body text) PARTITION BY LIST (id);
+         CREATE TABLE leaf PARTITION OF full_root DEFAULT; ALTER TABLE full_root REPLICA IDENTITY FULL;
+         INSERT INTO full_root VALUES (1, {LONG});
+         CREATE TABLE by_index (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, mail text NOT NULL UNIQUE, v int);
+         ALTER TABLE by_index REPLICA IDENTITY USING INDEX by_index_mail_key; INSERT INTO by_index (mail) VALUES ('a');
+         CREATE TABLE touched (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, body text);
+         INSERT INTO touched (body) VALUES ({LONG});
+         CREATE TABLE computed (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, n int GENERATED ALWAYS AS (-id) STORED);
+         INSERT INTO computed DEFAULT VALUES;
+         CREATE TYPE mood AS ENUM ('a', 'b'); CREATE DOMAIN feeling AS mood;
+         CREATE TABLE by_enum (id feeling PRIMARY KEY, v int); INSERT INTO by_enum VALUES ('a'), ('b');
+         CREATE TABLE nested (id int PRIMARY KEY, q tsquery[]);
+         CREATE TABLE searches (id int PRIMARY KEY, q tsquery); INSERT INTO searches VALUES (0, '')"
+    );
+    let pair = Pair::of(&schema, "").await?;
+    pair.follow("").await?;
+    let changes = "UPDATE full_root SET id = 2; UPDATE by_index SET id = DEFAULT; UPDATE touched SET body = body; \
+         UPDATE computed SET n = DEFAULT; UPDATE by_enum SET v = 1; INSERT INTO nested VALUES (1, ARRAY[''::tsquery]); \
+         INSERT INTO searches SELECT g, repeat('a', g % 2)::tsquery FROM generate_series(1, 50) g";
+    pair.harness.server.sql(changes).await?;
+    pair.until_equal().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_that_enters_the_row_filter_gets_its_toasted_values() -> Result<()> {
+    let Some(setup) = Server::setup().with_major(15..)? else {
+        return Ok(());
+    };
+    let schema = format!(
+        "CREATE TABLE t (id int PRIMARY KEY, body text); INSERT INTO t VALUES (1, {LONG});
+         CREATE TABLE required (id int PRIMARY KEY, body text NOT NULL); INSERT INTO required TABLE t;
+         CREATE PUBLICATION p FOR TABLE t WHERE (id > 10), required WHERE (id > 10)"
+    );
+    let pair = Pair::on(setup.clone(), setup, &schema, "--publication p").await?;
+    pair.follow("").await?;
+    pair.harness
+        .server
+        .sql("UPDATE t SET id = 11; UPDATE required SET id = 11")
+        .await?;
+    pair.until_equal().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn money_keeps_its_value_between_locales() -> Result<()> {
+    // A table with an array of enums is copied in text form.
+    let schema = "CREATE TYPE mood AS ENUM ('ok'); \
+         CREATE TABLE t (id int PRIMARY KEY, moods mood[], price money DEFAULT '1234.50'); INSERT INTO t VALUES (1)";
+    let pair = Pair::of(schema, "").await?;
+    let source = &pair.harness.server;
+    if source
+        .value("SELECT to_regcollation('\"de_DE.utf8\"') IS NULL")
+        .await?
+        == "t"
+    {
+        return skip("needs the locale de_DE.utf8");
+    }
+    source
+        .sql("ALTER DATABASE postgres SET lc_monetary = 'de_DE.utf8'")
+        .await?;
+    pair.follow("").await?;
+    pair.harness.node.run("replica verify r1").await.map(drop)
+}

@@ -1,0 +1,40 @@
+//! A source warns when an administrator's statement keeps changes from reaching its replicas.
+
+use pgcapture_harness::Result;
+
+use super::pair::Pair;
+use crate::T;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unlogged_table_and_a_briefly_disabled_trigger_are_reported() -> Result<()> {
+    let schema = format!("{T}; CREATE UNLOGGED TABLE cache (id int PRIMARY KEY)");
+    let pair = Pair::of(&schema, "").await?;
+    pair.follow("").await?;
+    let (server, node) = (&pair.harness.server, &pair.harness.node);
+    let until_warnings = async |codes: &[&str]| {
+        node.until_source("shop", &format!("the warnings {codes:?}"), |status| {
+            status
+                .warnings
+                .iter()
+                .map(|it| it.code.as_str())
+                .eq(codes.iter().copied())
+        })
+        .await
+    };
+
+    server.sql("ALTER TABLE t SET UNLOGGED").await?;
+    let warned = until_warnings(&["PGC-S80"]).await?;
+    let fix = &warned.warnings[0].next;
+    assert!(!fix.contains("cache"), "{fix}");
+    server.sql(fix).await?;
+
+    let alter = r#"ALTER EVENT TRIGGER "!pgcapture_end_record""#;
+    server
+        .sql(&format!(
+            "{alter} DISABLE; CREATE INDEX ON t (id); {alter} ENABLE ALWAYS"
+        ))
+        .await?;
+    until_warnings(&["PGC-S87"]).await?;
+    node.run("source ddl install shop").await?;
+    until_warnings(&[]).await.map(drop)
+}
