@@ -149,6 +149,7 @@ pub async fn fingerprint(connection: &mut Connection) -> Result<String, PgError>
     let sql = format!(
         "{SETTINGS}; {} SELECT {versions} FROM pg_type \
          WHERE typnamespace NOT IN (SELECT oid FROM pg_namespace WHERE nspname ~ '^pg_'); \
+         SELECT {versions} FROM pg_depend WHERE refclassid = 'pg_extension'::regclass; \
          SELECT sum(hashtextextended(m::text, 0)) FROM pg_user_mappings m; \
          SELECT sum(hashtextextended(rolname, oid::int8)) FROM pg_roles",
         catalogs.collect::<String>()

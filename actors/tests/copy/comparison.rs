@@ -20,7 +20,7 @@ use crate::support::server::{Address as _, Sql as _};
 
 /// Pairs of a statement to run on the source and the difference that it causes.
 #[rustfmt::skip]
-const CHANGES: [(&str, &str); 20] = [
+const CHANGES: [(&str, &str); 26] = [
     ("CREATE UNIQUE INDEX one ON orders (mail)", "index one of table public.orders is missing"),
     ("ALTER TABLE orders ALTER state SET DEFAULT 'paid'", "default of column state of table public.orders differs"),
     ("ALTER TABLE orders ALTER mail SET NOT NULL", "column mail of table public.orders differs"),
@@ -42,6 +42,12 @@ const CHANGES: [(&str, &str); 20] = [
     ("COMMENT ON COLUMN pair.a IS 'first'", "comment of column a of type public.pair"),
     ("INSERT INTO pg_seclabel VALUES ('orders'::regclass, 'pg_class'::regclass, 0, 'anon', 'masked')",
         "security label of anon of table public.orders"),
+    ("GRANT USAGE ON LANGUAGE plpgsql TO PUBLIC", "grants of language plpgsql"),
+    ("GRANT USAGE ON TYPE citext TO reader WITH GRANT OPTION", "grants of type public.citext"),
+    ("REVOKE SELECT (rolname) ON pg_authid FROM reader", "grants of column rolname of relation pg_authid"),
+    ("ALTER FUNCTION watch SET search_path = 'a, b'", "function public.watch() differs"),
+    ("ALTER FUNCTION count_of SET app.name = 'ab'", "function public.count_of(character varying) differs"),
+    ("ALTER EXTENSION citext ADD DOMAIN code", "public.code exists only in the replica"),
     ("DROP STATISTICS together", "statistics public.together exists only in the replica"),
 ];
 

@@ -29,3 +29,8 @@ GRANT ALL ON orders TO reader;
 GRANT CREATE ON SCHEMA public TO reader;
 COMMENT ON SCHEMA public IS 'the shop';
 CREATE PUBLICATION p FOR TABLE orders, parts;
+REVOKE USAGE ON LANGUAGE plpgsql FROM public;
+GRANT USAGE ON TYPE citext TO reader;
+GRANT SELECT (rolname) ON pg_authid TO reader;
+ALTER FUNCTION watch SET search_path = a, b;
+ALTER FUNCTION count_of SET app.name = 'a b';

@@ -136,7 +136,7 @@ others (classid, objid, kind, identity, schema, owner, acl, acl_kind, definition
         FROM pg_user_mappings
     UNION ALL SELECT tableoid, oid, 'event trigger', NULL, NULL, evtowner, NULL, NULL,
         concat_ws(' ', evtevent, evtfoid::regproc, evtenabled, evttags) FROM pg_event_trigger
-        WHERE evtname !~ '^!?pgcapture_(start|end|drop|rewrite|ddl_command)_'
+        WHERE evtname !~ '^(!pgcapture_|pgcapture_(start|end|drop|rewrite|ddl_command)_)'
     UNION ALL SELECT tableoid, oid, 'default privileges', concat('of role ', defaclrole::regrole, ' on ',
             CASE defaclobjtype WHEN 'r' THEN 'tables' WHEN 'S' THEN 'sequences' WHEN 'f' THEN 'functions'
                 WHEN 'T' THEN 'types' WHEN 'n' THEN 'schemas' ELSE 'large objects' END,
@@ -200,7 +200,10 @@ objects (classid, objid, subid, kind, identity, part, owner, acl, definition) AS
         concat_ws(' ', prokind, (SELECT lanname FROM pg_language WHERE oid = prolang), prorettype::regtype, proretset,
             proallargtypes::regtype[], proargmodes, quote_literal(proargnames), provolatile, proparallel, proisstrict,
             prosecdef, proleakproof, procost, prorows, prosupport, protrftypes::regtype[], quote_literal(probin),
-            quote_literal(prosrc), quote_literal(translate(array_to_string(proconfig, ';'), '" ', '')),
+            quote_literal(prosrc),
+            -- A restore changes the quotes and spaces in a list of names.
+            quote_literal(ARRAY(SELECT CASE WHEN item ~ '^(search_path|temp_tablespaces|[a-z]+_preload_libraries)='
+                THEN regexp_replace(item, '"([^", ]*)"|("[^"]*")| ', E'\\1\\2', 'g') ELSE item END FROM unnest(proconfig) item)),
             (SELECT concat_ws(' ', aggkind, aggnumdirectargs, aggtransfn, aggfinalfn, aggcombinefn, aggserialfn,
                 aggdeserialfn, aggmtransfn, aggminvtransfn, aggmfinalfn, aggfinalextra, aggmfinalextra, aggfinalmodify,
                 aggmfinalmodify, aggsortop::regoperator, aggtranstype::regtype, aggtransspace, aggmtranstype::regtype,
@@ -245,6 +248,19 @@ foreign_acls (classid, objid, subid, kind, identity, part, acl, default_acl) AS 
     UNION ALL SELECT tableoid, oid, 0, 'foreign-data wrapper', quote_ident(fdwname), '', fdwacl, '{}'
         FROM pg_foreign_data_wrapper WHERE fdwacl IS NOT NULL
             AND oid IN (SELECT objid FROM members WHERE classid = 'pg_foreign_data_wrapper'::regclass)
+    UNION ALL SELECT tableoid, oid, 0, 'schema', quote_ident(nspname), '', nspacl, '{}' FROM pg_namespace
+        WHERE nspacl IS NOT NULL AND oid IN (SELECT oid FROM schemas)
+            AND oid IN (SELECT objid FROM members WHERE classid = 'pg_namespace'::regclass)
+    UNION ALL SELECT tableoid, oid, 0, 'language', quote_ident(lanname), '', lanacl, acldefault('l', lanowner)
+        FROM pg_language WHERE lanacl IS NOT NULL
+            AND (lanname = 'plpgsql' OR oid IN (SELECT objid FROM members WHERE classid = 'pg_language'::regclass))
+    UNION ALL SELECT tableoid, oid, 0, 'type', oid::regtype::text, '', typacl, acldefault('T', typowner) FROM pg_type
+        WHERE typacl IS NOT NULL AND typnamespace IN (SELECT oid FROM schemas)
+            AND oid IN (SELECT objid FROM members WHERE classid = 'pg_type'::regclass AND deptype = 'e')
+    UNION ALL SELECT c.tableoid, c.oid, attnum, 'relation', c.oid::regclass::text, 'column ' || quote_ident(attname),
+        attacl, '{}' FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND NOT attisdropped
+        WHERE attacl IS NOT NULL AND (relnamespace = 'pg_catalog'::regnamespace OR relnamespace IN (SELECT oid FROM schemas)
+            AND c.oid IN (SELECT objid FROM members WHERE classid = 'pg_class'::regclass AND deptype = 'e'))
 ),
 facts (kind, identity, part, aspect, definition, probe, boundary) AS MATERIALIZED (
     SELECT kind, identity, part, '', coalesce(definition, ''), NULL, NULL::int FROM objects
@@ -289,7 +305,7 @@ facts (kind, identity, part, aspect, definition, probe, boundary) AS MATERIALIZE
             END, NULL)) v (aspect, definition, boundary)
     UNION ALL SELECT kind, identity, part, 'options', nullif(concat_ws(' ',
             CASE WHEN relkind IN ('r', 'p', 'm') THEN concat_ws(' ', nullif(attstorage, t.typstorage),
-                nullif(attcompression::text, '')) END, nullif(attstattarget, -1),
+                'COMPRESSION ' || nullif(attcompression::text, '')) END, nullif(attstattarget, -1),
             (SELECT string_agg(option, ', ' ORDER BY option COLLATE "C") FROM unnest(attoptions || attfdwoptions) option)), ''),
         NULL, NULL FROM columns JOIN pg_type t ON t.oid = atttypid
     UNION ALL SELECT kind, identity, part, 'NOT NULL validation', 'not valid', NULL, NULL FROM columns
@@ -316,12 +332,13 @@ facts (kind, identity, part, aspect, definition, probe, boundary) AS MATERIALIZE
         FROM objects, aclexplode(nullif(acl, '{}')) GROUP BY 1, 2, 3, 4, 5, owner, grantee, grantor) g
         GROUP BY kind, identity, part, aspect, boundary
     UNION ALL SELECT kind, identity, part, 'grants', (SELECT string_agg(change, '; ' ORDER BY change COLLATE "C") FROM (
-            SELECT concat(privilege_type, CASE WHEN bool_or(is_held) THEN ' to ' ELSE ' revoked from ' END,
+            SELECT concat(privilege_type, CASE WHEN is_grantable THEN '*' END,
+                CASE WHEN bool_or(is_held) THEN ' to ' ELSE ' revoked from ' END,
                 CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
             FROM (SELECT TRUE, * FROM aclexplode(nullif(acl, '{}'))
                 UNION ALL SELECT FALSE, * FROM aclexplode(nullif(coalesce(initprivs, default_acl), '{}'))) a (is_held)
             WHERE grantee <> grantor AND privilege_type <> 'MAINTAIN'
-            GROUP BY grantee, privilege_type HAVING bool_or(is_held) = bool_and(is_held)) c (change)), NULL, NULL
+            GROUP BY grantee, privilege_type, is_grantable HAVING bool_or(is_held) = bool_and(is_held)) c (change)), NULL, NULL
         FROM foreign_acls LEFT JOIN pg_init_privs ON (classoid, objoid, objsubid) = (classid, objid, subid)
     -- The comment of an extension comes with its version, and that of schema public with the server.
     UNION ALL SELECT kind, identity, part, 'comment', quote_literal(description), NULL, NULL
