@@ -15,6 +15,8 @@ install_test_tools() {
     PATH=$PATH:/usr/sbin command -v pgbouncer >/dev/null || packages+=(pgbouncer)
     # The tests unpack data fixtures written by released versions.
     command -v xz >/dev/null || packages+=(xz-utils)
+    # One test copies money between locales.
+    if has_apt && [[ $(locale -a) != *de_DE.utf8* ]]; then packages+=(locales-all); fi
     if ((${#packages[@]} > 0)); then apt_install "${packages[@]}"; fi
     has_python ||
         fail 1 "$(command -v python3) cannot create virtual environments" \

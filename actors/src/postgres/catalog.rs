@@ -28,7 +28,10 @@ pub(in crate::postgres) use self::{
     slots::{STAND_IN_SUFFIX, current_slot, stand_in_name},
     spares::{publication_names, spare_members, spares, with_spares},
     tables::is_key,
-    types::{PARTS, is_bound_to_database, lacks_binary, oid_columns_sql, transcoder},
+    types::{
+        PARTS, dropped_attribute_count, is_bound_to_database, lacks_binary, oid_columns_sql,
+        transcoder,
+    },
 };
 pub use self::{
     new_slot::{create_plugin_slot, create_slot},

@@ -133,6 +133,15 @@ async fn a_resumed_copy_keeps_the_unchanged_pieces() {
         ),
         ("VACUUM FULL ledger", [false; 4]),
         ("ALTER TABLE ledger DROP note, ADD note text", [false; 4]),
+        (
+            "CREATE TYPE pair AS (a int, b int); ALTER TABLE ledger ADD p pair DEFAULT '(1,2)'; \
+             ALTER TABLE ledger ALTER p DROP DEFAULT",
+            [false; 4],
+        ),
+        (
+            "ALTER TYPE pair DROP ATTRIBUTE b, ADD ATTRIBUTE b int",
+            [false; 4],
+        ),
     ] {
         let before = replica.column(writers).await;
         harness.shop.run(change).await;

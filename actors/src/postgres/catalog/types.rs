@@ -55,11 +55,27 @@ pub(in crate::postgres) fn oid_columns_sql(tables: &str) -> String {
     )
 }
 
+/// Returns an expression for the number of attributes that were dropped from the composite types in type `oid`.
+pub(in crate::postgres) fn dropped_attribute_count(oid: &str) -> String {
+    let types = component_types(oid);
+    format!(
+        "(SELECT count(*) FROM {types} JOIN pg_catalog.pg_attribute m ON m.attrelid = t.typrelid AND m.attisdropped)"
+    )
+}
+
 fn contains_type(oid: &str, condition: &str) -> String {
     format!(
-        "EXISTS (WITH RECURSIVE part (oid) AS (SELECT {oid} UNION SELECT x.oid FROM part p \
+        "EXISTS (SELECT FROM {} WHERE {condition})",
+        component_types(oid)
+    )
+}
+
+/// Returns a `FROM` item in which `t` is the `pg_type` row of type `oid` and of each of its components.
+fn component_types(oid: &str) -> String {
+    format!(
+        "(WITH RECURSIVE part (oid) AS (SELECT {oid} UNION SELECT x.oid FROM part p \
          JOIN pg_catalog.pg_type t ON t.oid = p.oid CROSS JOIN LATERAL ({PARTS}) x (oid)) \
-         SELECT FROM part JOIN pg_catalog.pg_type t ON t.oid = part.oid WHERE {condition})"
+         TABLE part) part JOIN pg_catalog.pg_type t ON t.oid = part.oid"
     )
 }
 

@@ -82,7 +82,7 @@ impl Archive {
         list.arg("--list").arg(&file);
         let list = run("pg_restore", list).await?;
         let chosen = match plan.is_whole {
-            true => choose_all(&list),
+            true => choose_all(&list, plan.has_extension_comments),
             false => choose(&list, &plan.needed),
         };
         let mut list = temporary()?;

@@ -104,8 +104,9 @@ pub async fn preflight(
         )),
         Err(error) => Finding::failed(error.error_code(), error.to_string()),
     });
+    // Report a locked table before the default timeout of the command ends.
     let started = on_source.batch_execute(
-        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL search_path = ''",
+        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL search_path = ''; SET LOCAL lock_timeout = '20s'",
     );
     started
         .await

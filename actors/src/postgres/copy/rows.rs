@@ -151,6 +151,11 @@ pub(in crate::postgres) async fn copy_pages(
     if let Some((_, after)) = &staging {
         target.query(after).await.map_err(writing())?;
     }
+    if staging.is_some() || table.is_text {
+        // The caller may restore constraints that were printed in the session's own locale.
+        let restored = target.query("SET LOCAL lc_monetary TO DEFAULT").await;
+        restored.map_err(writing())?;
+    }
     Ok((file, row_count))
 }
 

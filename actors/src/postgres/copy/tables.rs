@@ -14,7 +14,7 @@ use pgcapture_engine::{
 use super::{CopyError, selected::selected_tables};
 use crate::postgres::{
     Connection, PgError, Row,
-    catalog::{is_bound_to_database, publication_tables},
+    catalog::{dropped_attribute_count, is_bound_to_database, publication_tables},
     quote_literal, sequences,
 };
 
@@ -55,8 +55,8 @@ pub struct CopyTable {
     /// Copy in text format, because some binary values are valid only in the source database.
     pub(super) is_text: bool,
     row_filter: Option<String>,
-    /// The columns' `attnum` values. They reveal a column that was dropped and re-added under the
-    /// same name.
+    /// The columns' `attnum` values, and how many attributes their types have lost. They reveal a column or
+    /// an attribute that was dropped and re-added under the same name.
     attnums: String,
 }
 
@@ -199,6 +199,8 @@ pub struct Plan {
     pub(super) missing_tablespaces: Vec<String>,
     /// Whether to copy security labels. Requires all their providers on the replica.
     pub(super) has_labels: bool,
+    /// Whether to copy the comments of extensions, which only their owner may set.
+    pub(super) has_extension_comments: bool,
 }
 
 impl Plan {
@@ -342,7 +344,7 @@ fn heaps_sql(version: u32) -> String {
            / current_setting('block_size')::int AS pages, \
          coalesce(CASE h.relkind WHEN 'r' THEN pg_table_size(h.oid) END, 0) AS bytes, \
          coalesce(c.columns, '') AS columns, \
-         c.is_text IS TRUE AS is_text, {filter} AS row_filter, coalesce(c.numbers::text, '') AS attnums \
+         c.is_text IS TRUE AS is_text, {filter} AS row_filter, c.numbers AS attnums \
          FROM {published} p \
          JOIN pg_namespace ln ON ln.nspname = p.schemaname \
          JOIN pg_class l ON l.relname = p.tablename AND l.relnamespace = ln.oid \
@@ -353,11 +355,13 @@ fn heaps_sql(version: u32) -> String {
          JOIN pg_namespace hn ON hn.oid = h.relnamespace \
          CROSS JOIN LATERAL (\
            SELECT string_agg('\"' || replace(a.attname, '\"', '\"\"') || '\"', ', ' ORDER BY a.attnum) AS columns, \
-             bool_or({}) AS is_text, array_agg(a.attnum ORDER BY a.attnum) AS numbers \
+             bool_or({}) AS is_text, \
+             concat(array_agg(a.attnum ORDER BY a.attnum), nullif(sum({}) FILTER (WHERE a.atttypid >= 16384), 0)) AS numbers \
            FROM pg_attribute a WHERE a.attrelid = h.oid AND a.attnum > 0 AND NOT a.attisdropped \
              AND a.attgenerated = '' {names}) c \
          WHERE p.schemaname <> 'pgcapture' ORDER BY 1, 2",
-        is_bound_to_database("a.atttypid")
+        is_bound_to_database("a.atttypid"),
+        dropped_attribute_count("a.atttypid")
     )
 }
 

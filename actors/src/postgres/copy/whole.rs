@@ -54,6 +54,8 @@ const UNCAPTURED_FOREIGN_KEYS: &str = "WITH copied AS (SELECT unnest($1)) \
 const UNWRITABLE_TABLES: &str = "SELECT oid::regclass::text AS name FROM pg_class WHERE oid = ANY ($1) \
      AND NOT (has_table_privilege(relowner, oid, 'INSERT') AND has_table_privilege(relowner, oid, 'DELETE')) ORDER BY oid";
 
+const OWNS_EXTENSIONS: &str = "SELECT NOT EXISTS (SELECT FROM pg_extension WHERE oid >= 16384 AND NOT pg_has_role(extowner, 'USAGE'))";
+
 const PUBLIC_SCHEMA: &str = include_str!("public_schema.sql");
 
 const TABLESPACES: &str = "SELECT spcname FROM pg_tablespace \
@@ -145,6 +147,9 @@ impl Plan {
             ))?;
             self.has_labels = missing.label_providers.is_empty();
             self.missing_tablespaces = missing.tablespaces;
+            let owns_extensions = replica.query_value(OWNS_EXTENSIONS, &[]).await;
+            self.has_extension_comments =
+                owns_extensions.map_err(CopyError::on_target("list the extensions"))?;
         }
         Ok(())
     }

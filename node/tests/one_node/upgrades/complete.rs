@@ -197,7 +197,8 @@ async fn the_plan_lists_the_privileges_that_a_switchover_needs() -> Result<()> {
     };
     let (mut harness, new) = servers(setup.clone(), setup).await?;
     let keeper = "CREATE ROLE keeper LOGIN REPLICATION IN ROLE pg_signal_backend; \
-         GRANT SET ON PARAMETER session_replication_role TO keeper; ALTER DATABASE postgres OWNER TO keeper";
+         GRANT SET ON PARAMETER session_replication_role TO keeper; ALTER DATABASE postgres OWNER TO keeper; \
+         CREATE EXTENSION tsm_system_rows";
     for (name, server) in [("URL", &harness.server), ("NEW", &new)] {
         server.sql(keeper).await?;
         harness.node.set(name, &url_as("keeper", server));

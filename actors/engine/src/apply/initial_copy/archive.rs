@@ -15,7 +15,8 @@ pub type ObjectId = (u32, u32);
 const RELATION_ENTRIES: [&str; 3] = ["TABLE ATTACH ", "INDEX ATTACH ", "SEQUENCE OWNED BY "];
 
 /// pgcapture's own entries that are not inside the `pgcapture` schema.
-const PGCAPTURE_ENTRIES: [&str; 7] = [
+const PGCAPTURE_ENTRIES: [&str; 8] = [
+    "EVENT TRIGGER - pgcapture_ddl_command_",
     "EVENT TRIGGER - pgcapture_start_",
     "EVENT TRIGGER - pgcapture_end_",
     "EVENT TRIGGER - pgcapture_drop_",
@@ -59,14 +60,15 @@ pub fn choose(list: &str, needed: &RequiredObjects) -> String {
 
 /// Returns the lines of an archive's list except pgcapture's own objects.
 #[must_use]
-pub fn choose_all(list: &str) -> String {
-    let is_ours = |what: &str| {
+pub fn choose_all(list: &str, has_extension_comments: bool) -> String {
+    let is_omitted = |what: &str| {
         PGCAPTURE_ENTRIES.iter().any(|kind| what.starts_with(kind))
             || what.starts_with("TRIGGER ") && what.contains(" pgcapture_fence ")
+            || !has_extension_comments && what.starts_with("COMMENT - EXTENSION ")
     };
     let lines = list
         .lines()
-        .filter(|line| entry(line).is_some_and(|(_, what)| !is_ours(what)));
+        .filter(|line| entry(line).is_some_and(|(_, what)| !is_omitted(what)));
     lines.map(|line| format!("{line}\n")).collect()
 }
 
