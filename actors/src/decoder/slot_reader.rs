@@ -64,7 +64,7 @@ use crate::{
 const BLOCKED_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Timeout for looking up a table's key, which delays changes while it runs.
-const KEY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
+const KEY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The slot is advanced early if it retains the source's WAL limit divided by this value.
 const ADVANCE_LIMIT_DIVISOR: u64 = 8;
@@ -511,7 +511,7 @@ impl SlotReader {
         Ok(())
     }
 
-    /// An error restarts the agent, because the change log would keep changes without their key for good.
+    /// An error restarts the agent, because the change log would store changes without their key permanently.
     #[cold]
     async fn find_key(&mut self, relation: u32) -> Result<(), PgError> {
         let is_known = self.keys.columns.contains_key(&relation);

@@ -97,6 +97,12 @@ impl Inventory {
         self.of(topic).map(|(name, _)| name.to_owned()).collect()
     }
 
+    fn names_not_in(&self, other: &Self, topic: Topic) -> Vec<String> {
+        let mut names = self.names(topic);
+        names.retain(|name| other.get(topic, name).is_none());
+        names
+    }
+
     fn get(&self, topic: Topic, name: &str) -> Option<&str> {
         self.0.get(&(topic, name.to_owned())).map(String::as_str)
     }
@@ -126,12 +132,6 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         let things = source.of(ours);
         let lacking = things.filter(|(name, value)| other.get(theirs, name) != Some(value));
         lacking.map(|(name, _)| name.to_owned()).collect()
-    };
-    let extra = |topic| {
-        let extra = other
-            .of(topic)
-            .filter(|(name, _)| source.get(topic, name).is_none());
-        extra.map(|(name, _)| name.to_owned()).collect()
     };
     let changing = |ours, theirs| {
         let changing = source.of(ours).filter_map(|(name, value)| {
@@ -168,8 +168,8 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         (differs, "the locale will change", changing(Topic::Locale, Topic::Locale)),
         (differs, "missing or different in the other database (see --copy-settings)", lacking(Topic::Settings, Topic::Settings)),
         (differs, "missing or different on the other server (see --copy-roles)", lacking(Topic::Roles, Topic::Roles)),
-        (differs, "only in the other database", extra(Topic::Settings)),
-        (differs, "only on the other server", extra(Topic::Roles)),
+        (differs, "only in the other database", other.names_not_in(source, Topic::Settings)),
+        (differs, "only on the other server", other.names_not_in(source, Topic::Roles)),
         (differs, "roles whose stored passwords differ", passwords.collect()),
         (differs, "server settings that will change", changing(Topic::ServerSettings, Topic::ServerSettings)),
         (differs, "the stream will include stored generated columns, because PostgreSQL 18 requires them for \

@@ -75,7 +75,8 @@ pub const CANNOT_FENCE: ErrorCode = ErrorCode {
            with triggers and terminates its sessions. This requires the database owner's privileges. \
            Fencing does not stop a PostgreSQL subscription or a prepared transaction.",
     next: "use a superuser, or a role that owns the database, is a member of pg_signal_backend and may set \
-           session_replication_role; disable subscriptions, and commit or roll back prepared transactions",
+           session_replication_role; disable subscriptions, reset the role settings that the message names, \
+           and commit or roll back prepared transactions",
 };
 
 pub const TOO_SLOW: ErrorCode = ErrorCode {

@@ -20,6 +20,8 @@ const GRACE: Duration = Duration::from_millis(250);
 /// How long to wait for the transactions of sessions that the role may not terminate.
 const SUPERUSER_TIMEOUT: Duration = Duration::from_secs(2);
 
+const LONG_TRANSACTION: Duration = Duration::from_secs(2);
+
 /// Only a superuser may terminate a superuser's session.
 const MAY_TERMINATE: &str = "(current_setting('is_superuser') = 'on' OR usesysid NOT IN (SELECT oid FROM pg_roles WHERE rolsuper))";
 
@@ -52,7 +54,7 @@ impl Database {
     }
 
     /// Covers the tables that are newer than [`Self::install_fence_triggers`]. Without such a table it
-    /// changes no catalog, which would make a switchover compare the schemas again.
+    /// changes nothing, because any catalog change makes a switchover compare the schemas again.
     pub async fn add_missing_fence_triggers(&mut self) -> Result<(), PgError> {
         // A statement fires only the triggers of the table that it names, so partitions need their
         // own. An extension's tables need one if they are published.
@@ -67,15 +69,25 @@ impl Database {
         .await
     }
 
-    /// Describes a session of the application whose lock would keep a trigger from being removed.
+    /// Describes a long transaction of the application whose lock would keep a trigger from being removed.
     pub async fn fence_lock_holder(&mut self) -> Result<Option<String>, PgError> {
-        let sql = format!(
-            "SELECT format('process %s holds a lock on %s', pid, tgrelid::regclass) \
-             FROM pg_locks JOIN pg_trigger ON tgrelid = relation AND tgname = 'pgcapture_fence' \
-             WHERE granted AND mode <> 'SIReadLock' \
-             AND pid IN (SELECT pid {SESSIONS} AND xact_start < now() - interval '2s') LIMIT 1"
+        let locks = format!(
+            "FROM pg_locks JOIN pg_trigger ON tgrelid = relation AND tgname = 'pgcapture_fence' \
+             WHERE granted AND mode <> 'SIReadLock' AND pid IN (SELECT pid {SESSIONS})"
         );
-        Ok(self.column(&sql, &[]).await?.pop())
+        let holders = self
+            .column(&format!("SELECT DISTINCT virtualtransaction {locks}"), &[])
+            .await?;
+        if holders.is_empty() {
+            return Ok(None);
+        }
+        // The role may not be allowed to see when another role's transaction started.
+        sleep(LONG_TRANSACTION).await;
+        let remaining = format!(
+            "SELECT format('process %s holds a lock on %s', pid, tgrelid::regclass) {locks} \
+             AND virtualtransaction = ANY ($1) LIMIT 1"
+        );
+        Ok(self.column(&remaining, &[&holders]).await?.pop())
     }
 
     /// Removes the triggers and their function.

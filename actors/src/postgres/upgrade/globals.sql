@@ -26,7 +26,7 @@ facts (place, topic, name, value, new_role, setting, statement) AS (
     UNION ALL SELECT 2, 'password', role, password, role, NULL,
         'ALTER ROLE ' || role || ' PASSWORD ' || quote_literal(password) FROM roles JOIN passwords USING (oid)
     -- A membership has the options INHERIT and SET since 16. One with neither must not become a full one on 15.
-    UNION ALL SELECT 3, 'role', format('membership of %s in %s', role, roleid::regrole), admin::text, NULL, NULL,
+    UNION ALL SELECT 3, 'role', format('membership of %s in %s', role, roleid::regrole), '', NULL, NULL,
         CASE WHEN major >= 16 OR inherits OR sets IS NOT false THEN concat('GRANT ', roleid::regrole, ' TO ', role,
             CASE WHEN major >= 16 AND sets IS NOT NULL
                 THEN format(' WITH ADMIN %s, INHERIT %s, SET %s', admin::text, inherits::text, sets::text)
@@ -35,6 +35,9 @@ facts (place, topic, name, value, new_role, setting, statement) AS (
             SELECT roleid, member, bool_or(admin_option), bool_or((to_jsonb(m)->>'inherit_option')::boolean),
                 bool_or((to_jsonb(m)->>'set_option')::boolean) FROM pg_auth_members m GROUP BY 1, 2
         ) m (roleid, member, admin, inherits, sets) ON member = oid
+    -- Only compared: a new membership is copied with its options, and an existing one keeps them.
+    UNION ALL SELECT 3, 'role', format('admin option of %s in %s', role, roleid::regrole), '', NULL, NULL, NULL
+        FROM roles JOIN pg_auth_members ON member = roles.oid AND admin_option
     UNION ALL SELECT 4, 'role', format('%s on parameter %s for %s', privilege_type, parname, role), '', NULL, NULL,
         CASE WHEN major >= 15 THEN concat('GRANT ', privilege_type, ' ON PARAMETER ', quote_ident(parname), ' TO ', role,
             CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END) END

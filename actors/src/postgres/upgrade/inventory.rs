@@ -15,7 +15,7 @@ use crate::postgres::{
 /// The parameter that names the publication in the inventory queries.
 const PUBLICATION: &str = "$1::name";
 
-/// A role that is not a superuser cannot change the settings of one, such as a provider's administrator.
+/// Ignores the settings of superusers, such as a provider's administrator, if our role could not change them.
 const UNFENCEABLE: &str = "SELECT format('role %I does not own the database', current_user) AS name FROM pg_database \
      WHERE datname = current_database() AND NOT pg_has_role(datdba, 'USAGE') \
      UNION SELECT format('role %I is not in pg_signal_backend', current_user) \
@@ -81,7 +81,8 @@ const COMPARED_SETTINGS: [&str; 13] = [
 ];
 
 /// A value set for the database or our role hides the server's value.
-const SERVER_SETTINGS: &str = "SELECT name, reset_val AS value FROM pg_settings WHERE lower(name) = ANY ($1) \
+const SERVER_SETTINGS: &str = "SELECT name, replace(reset_val, 'Etc/UTC', 'UTC') AS value FROM pg_settings \
+     WHERE lower(name) = ANY ($1) \
      AND source IN ('default', 'configuration file', 'command line', 'environment variable') \
      UNION SELECT 'default tablespace', spcname FROM pg_database JOIN pg_tablespace t ON t.oid = dattablespace \
      WHERE datname = current_database()";

@@ -19,7 +19,7 @@ use crate::{
     sources::{SourceError, is_same_address},
 };
 
-const LOCK_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+const LOCK_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn lines(left: &[OperatorMessage]) -> impl Iterator<Item = String> {
     left.iter().map(|it| format!("{} {}", it.code, it.text))

@@ -25,6 +25,7 @@ pub(super) async fn check_restore(
     let mut from = Database::connect(source).await?;
     let mut to = Database::connect(other).await?;
     let globals = to.globals_script(&mut from, options.globals).await?;
+    drop(from);
     let trial = Box::pin(to.try_restore(source, publication, &globals));
     let incomplete = |reason: &str| format!("{}: {reason}", TRIAL_INCOMPLETE.title);
     match timeout(options.trial_timeout, trial).await {
@@ -32,8 +33,8 @@ pub(super) async fn check_restore(
         Ok(Err(CopyError::Check { error_code, what }))
             if error_code.code == SCHEMA_REJECTED.code =>
         {
-            let next = "change or drop the object on the source, or create what it needs in the new database; then \
-                        run plan again, because the trial stops at the first error";
+            let next = "add the missing object or privilege to the new database, or change the rejected object on the \
+                        source; then run plan again, because the trial stops at the first error";
             let check = Check::with_code(CheckSeverity::Error, error_code, what);
             plan.checks.push(check.next(next));
         }

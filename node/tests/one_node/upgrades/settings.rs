@@ -62,7 +62,7 @@ async fn a_late_partition_is_fenced_and_a_long_reader_postpones_finish() -> Resu
     );
 
     let reader = old.session("postgres").await?;
-    reader.sql("BEGIN; TABLE late; SELECT pg_sleep(2)").await?;
+    reader.sql("BEGIN; TABLE late").await?;
     node.run("upgrade finish shop --yes # 7: holds a lock on public.late")
         .await?;
     reader.sql("COMMIT").await?;

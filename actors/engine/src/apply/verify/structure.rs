@@ -54,7 +54,7 @@ impl SchemaDifference {
     }
 
     /// Lists the materialized views that have rows only on the source. They are allowed differences,
-    /// because `REFRESH` is not replicated and queries on such a view fail.
+    /// because `REFRESH` is not replicated.
     #[must_use]
     pub fn unpopulated(
         populated_on_source: &[String],
