@@ -155,3 +155,26 @@ async fn a_resumed_copy_keeps_the_unchanged_pieces() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_column_that_is_renamed_or_dropped_after_the_snapshot_restarts_the_copy_on_each_major() {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, a int, b int); INSERT INTO t VALUES (1, 2, 3); \
+                  CREATE PUBLICATION p FOR TABLE t";
+    let mut harness = Harness::start(schema).await;
+    let mut replica = harness.replica("r").await;
+    let options = harness.options("r");
+    let (progress, _) = watch::channel(CopyProgress::default());
+    let swap =
+        "ALTER TABLE t RENAME a TO c; ALTER TABLE t RENAME b TO a; ALTER TABLE t RENAME c TO b";
+    for change in [swap, "ALTER TABLE t DROP a"] {
+        until_unlocked(&harness.server).await;
+        let copied = copy(&options, &progress, async |at| {
+            harness.shop.run(change).await;
+            Ok(at)
+        });
+        let error = copied.await.expect_err(change).to_string();
+        assert!(error.contains("a column was renamed or dropped"), "{error}");
+    }
+    harness.copy("r").await.unwrap();
+    assert_eq!(rows(&mut replica, "t").await, ["(1,2)"]);
+}

@@ -56,7 +56,7 @@ pub const REWRITTEN: ErrorCode = ErrorCode {
     code: "PGC-I04",
     title: "a table was rewritten during the initial copy",
     text: "TRUNCATE, VACUUM FULL, CLUSTER or an ALTER TABLE moved the table to a new file, which may appear \
-           empty to the copy's snapshot. The copy restarts with a new snapshot.",
+           empty to the copy's snapshot. Or a column was renamed or dropped. The copy restarts with a new snapshot.",
     next: "no action is needed: the copy restarts automatically; avoid such statements until it has finished",
 };
 

@@ -34,7 +34,7 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// Dumps the schema with `pg_dump`, in the exported snapshot of that name.
+    /// Dumps the schema with `pg_dump`, in the exported snapshot named `snapshot`.
     ///
     /// # Errors
     ///

@@ -19,7 +19,7 @@ pub(super) async fn adopt_monetary_locale(
         .await
     {
         Ok(_) => Ok(()),
-        // Few schemas have such a constant, so this must not prevent the copy.
+        // Few schemas have a `money` constant, so a missing locale must not prevent the copy.
         Err(error) if error.has_sqlstate(INVALID_PARAMETER_VALUE) => {
             tracing::info!(
                 locale,

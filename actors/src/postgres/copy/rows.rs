@@ -113,7 +113,8 @@ pub(in crate::postgres) async fn copy_pages(
     let begin = format!("{}; {}", snapshot.begin_sql(), table.lock_sql());
     let rows = source.query(&begin).await.map_err(reading())?;
     let Some(file) = locked_file(&rows).map_err(reading())? else {
-        let text = format!("{name} was rewritten after the snapshot: its data file has changed");
+        let text =
+            format!("{name} was rewritten after the snapshot, or a column was renamed or dropped");
         return Err(CopyError::check(&codes::REWRITTEN, text));
     };
     let staging = guard.map(|guard| staging_sql(guard, &table.columns));
@@ -152,7 +153,7 @@ pub(in crate::postgres) async fn copy_pages(
         target.query(after).await.map_err(writing())?;
     }
     if staging.is_some() || table.is_text {
-        // The caller may restore constraints that were printed in the session's own locale.
+        // The caller may restore constraints whose `money` constants were printed in the default locale.
         let restored = target.query("SET LOCAL lc_monetary TO DEFAULT").await;
         restored.map_err(writing())?;
     }

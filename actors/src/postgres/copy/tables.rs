@@ -62,13 +62,16 @@ pub struct CopyTable {
 
 impl CopyTable {
     /// Returns statements that lock the table against rewrites. Pass their rows to
-    /// [`locked_file`].
+    /// [`locked_file`]. The catalog tables show the snapshot, and the functions show the present.
     pub(super) fn lock_sql(&self) -> String {
         let name = sql_name(&self.name);
         format!(
             "LOCK TABLE ONLY {name} IN ACCESS SHARE MODE; \
-             SELECT relfilenode = pg_catalog.pg_relation_filenode({}) AS is_same_file, relfilenode AS file \
-             FROM pg_catalog.pg_class WHERE oid = {}",
+             SELECT relfilenode = pg_catalog.pg_relation_filenode({}) AND NOT EXISTS (\
+              SELECT FROM pg_catalog.pg_attribute WHERE CASE WHEN attnum > 0 AND NOT attisdropped THEN attname::text \
+               IS DISTINCT FROM (pg_catalog.pg_identify_object_as_address(c.tableoid, c.oid, attnum)).object_names[3] END \
+              AND attrelid = c.oid) AS is_unaltered, relfilenode AS file \
+             FROM pg_catalog.pg_class c WHERE oid = {}",
             quote_literal(&name),
             self.oid
         )
@@ -166,10 +169,10 @@ impl CopyTable {
 }
 
 /// Reads the result of [`CopyTable::lock_sql`]. Returns the table's file number, or `None` if the
-/// table no longer has the file that it had in the snapshot.
+/// table no longer has the file and the columns that it had in the snapshot.
 pub(super) fn locked_file(rows: &[Row]) -> Result<Option<u32>, PgError> {
     match rows.first() {
-        Some(row) if row.get::<Option<bool>>("is_same_file")? == Some(true) => row.get("file"),
+        Some(row) if row.get::<Option<bool>>("is_unaltered")? == Some(true) => row.get("file"),
         Some(_) | None => Ok(None),
     }
 }

@@ -13,7 +13,7 @@ use crate::postgres::{Config, Connection, PgError, Replication};
 /// The source's schema, ready for a trial restore.
 #[derive(Debug)]
 pub(in crate::postgres) struct TrialRestore {
-    /// Stays in the archive's snapshot.
+    /// Has the open transaction whose snapshot `pg_dump` used.
     source: Connection,
     plan: Plan,
     archive: Archive,
@@ -49,7 +49,7 @@ impl TrialRestore {
     /// # Errors
     ///
     /// [`codes::SCHEMA_REJECTED`] for the first statement that fails. The trial cannot continue with
-    /// savepoints, because the guard recognizes new objects by the transaction's own ID.
+    /// savepoints, because `guarded/install.sql` finds new objects by the top-level transaction ID.
     pub(in crate::postgres) async fn run(mut self, replica: Connection) -> Result<(), CopyError> {
         let mut target = Target {
             connection: replica,
