@@ -2,6 +2,7 @@
 
 use pgcapture_engine::{
     codes::source as codes,
+    dump::TableName,
     tables::{
         coverage::{Coverage, Missing, MissingReason},
         watch::{Outcome, Partial},
@@ -13,8 +14,9 @@ use super::status::Diagnostic;
 /// Maximum tables and statements listed in a warning. `source show` lists all of them.
 const NAMED_MAX: usize = 5;
 
-/// The codes of the warnings that [`all`] returns.
-pub(super) const CODES: [&str; 5] = [
+/// The codes of the warnings in this module.
+pub(super) const CODES: [&str; 6] = [
+    codes::PARTITION_IDENTITY.code,
     codes::IDENTITY_MISSING.code,
     codes::TABLES_MISSING.code,
     codes::PUBLICATION_PARTIAL.code,
@@ -121,6 +123,32 @@ fn unfinished(detaches: &[(String, String)]) -> Option<Diagnostic> {
             "replicas can differ until these partitions are completely detached: {names}"
         ),
         next: Vec::from_iter(statements).join(" "),
+    })
+}
+
+/// Returns the warning for partitions that are captured under the name of a table with another key.
+pub(super) fn partition_identities(
+    coverage: &Coverage,
+    mismatched: &[(String, TableName)],
+) -> Option<Diagnostic> {
+    let is_captured = |table: &TableName| coverage.captured.iter().any(|it| it.table == *table);
+    let partitions = mismatched
+        .iter()
+        .filter(|(_, ancestor)| is_captured(ancestor));
+    let partitions = Vec::from_iter(partitions.map(|(name, _)| name.clone()));
+    let statements = partitions
+        .iter()
+        .take(NAMED_MAX)
+        .map(|name| format!("ALTER TABLE {name} REPLICA IDENTITY FULL;"));
+    let next = Vec::from_iter(statements).join(" ");
+    let names = abbreviated_list(partitions.into_iter())?;
+    Some(Diagnostic {
+        code: codes::PARTITION_IDENTITY.code,
+        text: format!(
+            "deletes and key changes can be missed, because the replica identity of these partitions is not \
+             their table's key: {names}"
+        ),
+        next,
     })
 }
 

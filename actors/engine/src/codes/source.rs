@@ -69,6 +69,7 @@ pub const ALL: &[&ErrorCode] = &[
     &DDL_MISSING,
     &BACKUP_DENIED,
     &DDL_ALTERED,
+    &PARTITION_IDENTITY,
     &DDL_OUTDATED,
     &OPTION_UNSUPPORTED,
     &TABLES_DROPPED,
@@ -740,4 +741,15 @@ pub const DDL_ALTERED: ErrorCode = ErrorCode {
            are installed again.",
     next: "Run `pgcapture source ddl install NAME`. Then compare each replica with `pgcapture replica verify`, \
            and run any missing DDL on it.",
+};
+
+pub const PARTITION_IDENTITY: ErrorCode = ErrorCode {
+    code: "PGC-S88",
+    title: "a partition's replica identity differs from its table's key",
+    text: "Changes carry the key of the partitioned table, but each partition's replica identity decides which \
+           old values PostgreSQL sends. Consumers and sinks can therefore miss a deleted row or a changed key, \
+           and a logical replica can halt. REPLICA IDENTITY on a partitioned table does not apply to its \
+           partitions.",
+    next: "Run the statements shown in the warning, or give each partition an identity index on the table's \
+           key. Then resync the table in each sink.",
 };

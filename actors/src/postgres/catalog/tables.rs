@@ -282,6 +282,39 @@ pub async fn unfinished_detaches(
     rows.iter().map(names).collect()
 }
 
+/// Returns each partition whose replica identity is an index on other columns than an ancestor's key, as a
+/// quoted SQL name with that ancestor.
+pub async fn mismatched_identities(
+    connection: &mut Connection,
+) -> Result<Vec<(String, TableName)>, PgError> {
+    let key = |table: &str| {
+        format!(
+            "(SELECT array_agg(attname ORDER BY attname) FROM pg_index JOIN pg_attribute ON attrelid = indrelid \
+          AND attnum = ANY ((indkey::int2[])[0:indnkeyatts - 1]) WHERE indrelid = {table}.oid \
+          AND CASE {table}.relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END)"
+        )
+    };
+    let sql = format!(
+        "SELECT leaf.oid::regclass::text AS name, nspname, ancestor.relname \
+         FROM pg_class leaf, pg_partition_ancestors(leaf.oid) JOIN pg_class ancestor ON ancestor.oid = relid \
+         JOIN pg_namespace n ON n.oid = ancestor.relnamespace \
+         WHERE leaf.relispartition AND leaf.relkind = 'r' AND leaf.relreplident IN ('d', 'i') \
+         AND CASE WHEN 'i' IN (leaf.relreplident, ancestor.relreplident) THEN {} <> {} END ORDER BY 1",
+        key("leaf"),
+        key("ancestor")
+    );
+    let names = |row: &Row| {
+        let (schema, table) = (row.get("nspname")?, row.get("relname")?);
+        Ok((row.get("name")?, TableName { schema, table }))
+    };
+    connection
+        .query(&sql, &[])
+        .await?
+        .iter()
+        .map(names)
+        .collect()
+}
+
 /// Returns the OIDs of a publication's tables that have a row filter or a column list.
 pub async fn filtered_tables(
     connection: &mut Connection,

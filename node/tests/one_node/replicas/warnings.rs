@@ -6,7 +6,8 @@ use super::pair::Pair;
 use crate::T;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unlogged_table_and_a_briefly_disabled_trigger_are_reported() -> Result<()> {
+async fn an_unlogged_table_a_partition_identity_and_a_disabled_trigger_are_reported() -> Result<()>
+{
     let schema = format!("{T}; CREATE UNLOGGED TABLE cache (id int PRIMARY KEY)");
     let pair = Pair::of(&schema, "").await?;
     pair.follow("").await?;
@@ -27,6 +28,12 @@ async fn an_unlogged_table_and_a_briefly_disabled_trigger_are_reported() -> Resu
     let fix = &warned.warnings[0].next;
     assert!(!fix.contains("cache"), "{fix}");
     server.sql(fix).await?;
+
+    let partitioned = "CREATE TABLE p (id int PRIMARY KEY, code int NOT NULL, UNIQUE (id, code)) PARTITION BY LIST (id); \
+         CREATE TABLE leaf PARTITION OF p DEFAULT; ALTER TABLE p REPLICA IDENTITY USING INDEX p_id_code_key";
+    server.sql(partitioned).await?;
+    let warned = until_warnings(&["PGC-S88"]).await?;
+    server.sql(&warned.warnings[0].next).await?;
 
     let alter = r#"ALTER EVENT TRIGGER "!pgcapture_end_record""#;
     server
