@@ -28,7 +28,8 @@ pub(super) const RELEASE_SAVEPOINT: &str = "RELEASE one";
 const TEXT_OID: u32 = 25;
 /// Server receive functions for types that can be altered without locking the tables that use them.
 /// A transaction that commits after such a change may contain values in the old format, so the
-/// affected table is copied again. The last function rejects an empty `tsquery` inside another value.
+/// affected table is copied again. `findoprnd_recurse` is listed for another reason: it rejects an empty
+/// `tsquery` inside another value.
 const TYPE_RECV_FUNCTIONS: [&str; 3] = ["enum_recv", "record_recv", "findoprnd_recurse"];
 /// Maximum number of characters shown for each key value.
 const KEY_CHARS_MAX: usize = 100;

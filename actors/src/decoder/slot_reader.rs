@@ -511,7 +511,8 @@ impl SlotReader {
         Ok(())
     }
 
-    /// An error restarts the agent, because the change log would store changes without their key permanently.
+    /// A failed lookup restarts the agent, because continuing would permanently store changes without their
+    /// key.
     #[cold]
     async fn find_key(&mut self, relation: u32) -> Result<(), PgError> {
         let is_known = self.keys.columns.contains_key(&relation);

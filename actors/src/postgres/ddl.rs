@@ -291,9 +291,9 @@ pub async fn trigger_setting_resets(connection: &mut Connection) -> Result<Vec<S
 
 /// Returns whether one of the event triggers is disabled, or may have been since its installation.
 ///
-/// `ALTER EVENT TRIGGER` rewrites a trigger's catalog row, but not its dependency. Two harmless causes are
-/// ignored: `REASSIGN OWNED` also rewrites the function's row, and a restore creates and enables
-/// each trigger in separate transactions.
+/// `ALTER EVENT TRIGGER` rewrites a trigger's catalog row, so its `xmin` then differs from that of its
+/// `pg_depend` row. There are two exceptions. After `REASSIGN OWNED`, the trigger and its function share an
+/// `xmin`. After a restore, the `pg_depend` rows have different `xmin` values.
 pub async fn are_triggers_altered(connection: &mut Connection) -> Result<bool, PgError> {
     let sql = "SELECT (bool_or(evtenabled <> 'A') OR count(DISTINCT d.xmin::text) = 1 \
           AND bool_or(e.xmin <> d.xmin AND e.xmin <> f.xmin)) IS TRUE \

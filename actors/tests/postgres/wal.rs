@@ -197,7 +197,8 @@ async fn a_reloaded_catalog_includes_every_commit_that_was_read() -> Result<()> 
         both.server
             .until(&format!("SELECT count(*) {waiting}"), "1")
             .await?;
-        // The reader has not loaded `pay`, so the rename alone does not stop it. The unknown file causes a reload.
+        // The reader has not loaded `pay`, so the rename alone does not stop it. The reader reloads the
+        // catalog when it finds a data file that it does not know.
         both.read().await?;
         both.sql("CREATE TABLE late AS SELECT 1").await?;
         let rejected = both.read().await.unwrap_err();

@@ -387,8 +387,8 @@ fn comment(rest: &str) -> usize {
     rest.len()
 }
 
-/// Returns the length of the quoted token at the start of `rest`. A doubled quote is read as two adjacent
-/// tokens, except in an escape string, whose second part would lose its escapes.
+/// Returns the length of the quoted token at the start of `rest`. A doubled quote ends one token and starts
+/// the next. An `E'…'` string stays one token, because its second part would lack the prefix.
 fn quoted(rest: &str, quote: u8, has_escapes: bool) -> usize {
     let mut bytes = rest.bytes().enumerate().skip(1).peekable();
     while let Some((at, byte)) = bytes.next() {

@@ -330,7 +330,8 @@ fn row_lookup(table: &Table, change: &Change<'_>) -> RowLookup {
 }
 
 /// Returns whether an UPDATE may have changed a `GENERATED ALWAYS` identity column. UPDATE cannot
-/// set such a column, so the row must be replaced. The same holds if the table has no settable column.
+/// set such a column, so the row must be replaced. Also returns true if the table has such a column and no
+/// settable one.
 fn replaces(table: &Table, change: &Change<'_>) -> bool {
     let differs = |column: &Column| {
         let is_it = |field: &&Field<'_>| field.name == column.name;

@@ -138,8 +138,8 @@ impl<'a> RowChange<'a> {
         fields.map(move |(column, value)| {
             let old = full.as_mut().and_then(Iterator::next);
             match (value, old) {
-                // A TOASTed value is never NULL. pgoutput labels a partition's old key as a full row if the
-                // root has REPLICA IDENTITY FULL.
+                // An old NULL means that the value was not sent: pgoutput labels a partition's old key as a
+                // full row if the root has REPLICA IDENTITY FULL.
                 (
                     ColumnValue::Unchanged,
                     Some(old @ (ColumnValue::Text(_) | ColumnValue::Binary(_))),

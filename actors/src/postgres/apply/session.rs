@@ -40,8 +40,8 @@ use crate::postgres::{
 
 /// Session settings for applying changes. Triggers and foreign keys are off because they already
 /// ran on the source. Asynchronous commit is safe: a crash loses the position together with the
-/// rows it covers, and those rows are applied again. The statistics counters reveal the side effects of
-/// replayed DDL.
+/// rows it covers, and those rows are applied again. `track_counts` shows the tables that replayed DDL has
+/// written to.
 const APPLY_SETTINGS: &str = "SET session_replication_role = replica; SET synchronous_commit = off; \
      SET row_security = off; SET check_function_bodies = off; SET default_transaction_read_only = off; \
      SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; \

@@ -27,7 +27,8 @@ const SEARCH_PATH: &str = "pg_catalog, pg_temp";
 
 /// Makes the text format of values independent of the role's and the database's settings.
 pub(super) const TEXT_FORMATS: [(&str, &str); 4] = [
-    // ISO dates parse in any field order. The default order suits a table's own casts from text.
+    // ISO dates parse in any field order. MDY is PostgreSQL's default, which a constraint that casts text to
+    // a date may rely on.
     ("datestyle", "ISO, MDY"),
     ("intervalstyle", "postgres"),
     ("extra_float_digits", "3"),

@@ -3,7 +3,7 @@
 //! Each holds a clone of [`Transport`] and polls it under a lock. The lock is never held across an
 //! await, so status updates can be sent while a read is waiting.
 //!
-//! Closing a transport ends the session in order. The server would otherwise count the session as
+//! Closing a transport ends the session gracefully. The server would otherwise count the session as
 //! abandoned, and with TLS it would log an error.
 
 use std::{

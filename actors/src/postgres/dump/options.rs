@@ -29,8 +29,8 @@ pub const IDLE_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// finds nothing in a large table sends no data for a long time. TCP keepalive detects a dead host
 /// much sooner.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// The same limit for a page range, which is read in seconds. Its consumer's changes are held back
-/// during the read.
+/// The idle timeout for a page range. It is shorter, because the read takes only seconds and holds back the
+/// consumer's changes.
 pub(super) const PAGES_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The configuration of a dump source.

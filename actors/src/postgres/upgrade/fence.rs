@@ -53,8 +53,8 @@ impl Database {
         self.add_missing_fence_triggers().await
     }
 
-    /// Covers the tables that are newer than [`Self::install_fence_triggers`]. Without such a table it
-    /// changes nothing, because any catalog change makes a switchover compare the schemas again.
+    /// Adds the fence trigger to the tables that lack it. If there is none, this must change nothing, because
+    /// any catalog change makes a switchover compare the schemas again.
     pub async fn add_missing_fence_triggers(&mut self) -> Result<(), PgError> {
         // A statement fires only the triggers of the table that it names, so partitions need their
         // own. An extension's tables need one if they are published.
@@ -81,7 +81,7 @@ impl Database {
         if holders.is_empty() {
             return Ok(None);
         }
-        // The role may not be allowed to see when another role's transaction started.
+        // Wait and check again, because our role might not see the `xact_start` of other roles.
         sleep(LONG_TRANSACTION).await;
         let remaining = format!(
             "SELECT format('process %s holds a lock on %s', pid, tgrelid::regclass) {locks} \

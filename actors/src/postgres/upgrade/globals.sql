@@ -35,7 +35,8 @@ facts (place, topic, name, value, new_role, setting, statement) AS (
             SELECT roleid, member, bool_or(admin_option), bool_or((to_jsonb(m)->>'inherit_option')::boolean),
                 bool_or((to_jsonb(m)->>'set_option')::boolean) FROM pg_auth_members m GROUP BY 1, 2
         ) m (roleid, member, admin, inherits, sets) ON member = oid
-    -- Only compared: a new membership is copied with its options, and an existing one keeps them.
+    -- This fact has no statement. A new membership is copied with its options, and an existing one keeps
+    -- them.
     UNION ALL SELECT 3, 'role', format('admin option of %s in %s', role, roleid::regrole), '', NULL, NULL, NULL
         FROM roles JOIN pg_auth_members ON member = roles.oid AND admin_option
     UNION ALL SELECT 4, 'role', format('%s on parameter %s for %s', privilege_type, parname, role), '', NULL, NULL,

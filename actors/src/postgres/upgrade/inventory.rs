@@ -15,7 +15,8 @@ use crate::postgres::{
 /// The parameter that names the publication in the inventory queries.
 const PUBLICATION: &str = "$1::name";
 
-/// Ignores the settings of superusers, such as a provider's administrator, if our role could not change them.
+/// Lists the reasons why the fence would not stop writes. A superuser's setting counts only if our role is a
+/// superuser too, and so can reset it.
 const UNFENCEABLE: &str = "SELECT format('role %I does not own the database', current_user) AS name FROM pg_database \
      WHERE datname = current_database() AND NOT pg_has_role(datdba, 'USAGE') \
      UNION SELECT format('role %I is not in pg_signal_backend', current_user) \
@@ -80,7 +81,8 @@ const COMPARED_SETTINGS: [&str; 13] = [
     "xmloption",
 ];
 
-/// A value set for the database or our role hides the server's value.
+/// Omits the settings that the database or our role overrides, because `pg_settings` then hides the server's
+/// value.
 const SERVER_SETTINGS: &str = "SELECT name, replace(reset_val, 'Etc/UTC', 'UTC') AS value FROM pg_settings \
      WHERE lower(name) = ANY ($1) \
      AND source IN ('default', 'configuration file', 'command line', 'environment variable') \

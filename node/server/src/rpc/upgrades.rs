@@ -65,7 +65,7 @@ impl upgrades_server::Upgrades for UpgradesService {
             Box::pin(upgrades.start(&wanted.source, url, password, options, dry_run)).await
         });
         let plan = match dry_run {
-            // A plan changes nothing, so it can end with its call and need not delay a shutdown.
+            // A plan changes nothing, so it can be cancelled with its RPC and need not delay a shutdown.
             true => start.await?,
             false => run_operation(&self.replicas.operations, start).await?,
         };

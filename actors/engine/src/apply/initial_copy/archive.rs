@@ -42,7 +42,7 @@ pub struct RequiredObjects {
 #[must_use]
 pub fn choose(list: &str, needed: &RequiredObjects) -> String {
     let relations = needed.relations.iter();
-    // The list has spaces instead of line breaks.
+    // The table of contents prints line breaks in names as spaces.
     let relations: BTreeSet<String> = relations
         .map(|name| format!("{} {}", name.schema, name.table).replace(['\r', '\n'], " "))
         .collect();
