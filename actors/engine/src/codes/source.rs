@@ -739,7 +739,7 @@ pub const DDL_ALTERED: ErrorCode = ErrorCode {
     text: "ALTER EVENT TRIGGER has changed a trigger that records DDL. Statements that ran while the trigger \
            was disabled are missing from the source's logical replicas. The warning stays until the triggers \
            are installed again.",
-    next: "Run `pgcapture source ddl install NAME`. Then compare each replica with `pgcapture replica verify`, \
+    next: "Run `pgcapture source ddl install NAME`. Then verify each replica, \
            and run any missing DDL on it.",
 };
 

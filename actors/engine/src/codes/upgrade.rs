@@ -175,5 +175,5 @@ pub const TRIAL_INCOMPLETE: ErrorCode = ErrorCode {
     text: "upgrade plan restores the schema in the new database and rolls it back. The trial is limited to half of \
            --timeout. A lock, a concurrent migration or a lack of resources can also end it. upgrade start may \
            then fail on an object that was not tried.",
-    next: "remove the reported cause or pass a longer --timeout, then run `pgcapture upgrade plan` again",
+    next: "remove the reported cause or pass a longer --timeout, then run the command again",
 };
