@@ -266,7 +266,7 @@ impl Table {
         for (index, value) in new.iter().enumerate() {
             let from_old = old.filter(|_| self.is_full).map(|old| &old[index]);
             let value = match value {
-                Value::Unchanged => from_old,
+                Value::Unchanged => from_old.filter(|old| **old != Value::Null),
                 Value::Null | Value::Text(_) | Value::Binary(_) => Some(value),
             };
             match value {
