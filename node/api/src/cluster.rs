@@ -1,10 +1,12 @@
-//! Views of cluster members, events and state hashes.
+//! Views of cluster members, events, state hashes and backups.
 
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use pgcapture_engine::cluster::membership::VOTERS_MAX;
-use pgcapture_proto::admin::v1::{ClusterEvent, ClusterMember, ClusterStatus, NodeHash};
+use pgcapture_proto::admin::v1::{
+    BackupSummary, ClusterEvent, ClusterMember, ClusterStatus, NodeHash,
+};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -182,6 +184,45 @@ pub fn compare_hashes(hashes: &[HashView]) -> HashComparison {
         HashComparison::Equal(output)
     } else {
         HashComparison::Unknown(output)
+    }
+}
+
+/// Result of `cluster backup`.
+#[derive(Clone, Debug, Serialize)]
+pub struct BackupView {
+    pub file: String,
+    pub cluster: String,
+    pub node: String,
+    pub taken_at: String,
+    pub index: u64,
+    pub size_bytes: u64,
+    pub sha256: String,
+    pub sources: u64,
+    pub subscriptions: u64,
+    pub replicas: u64,
+    pub sinks: u64,
+    /// Names the passwords that a restore needs. The backup does not contain them.
+    pub stored_passwords: Vec<String>,
+}
+
+impl BackupView {
+    #[must_use]
+    pub fn new(file: String, summary: BackupSummary) -> Self {
+        let taken_at = Timestamp::from_microsecond(summary.taken_at).unwrap_or_default();
+        Self {
+            file,
+            cluster: summary.cluster,
+            node: summary.node,
+            taken_at: format!("{taken_at:.3}"),
+            index: summary.index,
+            size_bytes: summary.size_bytes,
+            sha256: summary.sha256,
+            sources: summary.source_count,
+            subscriptions: summary.subscription_count,
+            replicas: summary.replica_count,
+            sinks: summary.sink_count,
+            stored_passwords: summary.stored_passwords,
+        }
     }
 }
 

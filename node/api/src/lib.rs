@@ -16,6 +16,7 @@ pub mod doctor;
 pub mod dump;
 pub mod health;
 pub mod lag;
+pub mod manifest;
 pub mod overview;
 pub mod phrase;
 pub mod redact;

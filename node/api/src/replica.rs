@@ -161,3 +161,17 @@ impl From<Replica> for ReplicaView {
         }
     }
 }
+
+/// Result of `replica skip`.
+#[derive(Clone, Debug, Serialize)]
+pub struct SkipView {
+    pub replica: String,
+    pub skipped: String,
+}
+
+/// Result of `replica recopy`.
+#[derive(Clone, Debug, Serialize)]
+pub struct RecopyView {
+    pub replica: String,
+    pub tables: Vec<String>,
+}

@@ -8,7 +8,7 @@ use pgcapture_proto::admin::v1::{Sink, SinkState, StaleTables};
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 
-use crate::{diagnostic::DiagnosticView, stream::time_text};
+use crate::{diagnostic::DiagnosticView, dump::DumpView, stream::time_text};
 
 /// Maximum number of stale tables that a problem names. The rest are only counted.
 const STALE_NAMED_MAX: usize = 5;
@@ -235,6 +235,20 @@ impl SinkView {
                  `pgcapture sink resync {name}`"
             ))
         })
+    }
+}
+
+/// A sink and its last dump. `-o ndjson` prints it as a progress record.
+#[derive(Clone, Debug, Serialize)]
+pub struct SinkProgressView {
+    pub sink: SinkView,
+    pub dump: Option<DumpView>,
+}
+
+impl SinkProgressView {
+    #[must_use]
+    pub fn running_dump(&self) -> Option<&DumpView> {
+        self.dump.as_ref().filter(|_| self.sink.dump.is_some())
     }
 }
 

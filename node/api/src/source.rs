@@ -7,7 +7,7 @@ use pgcapture_proto::admin::v1::{Failover, Source, SourceStatus, WalOutlook};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::diagnostic::DiagnosticView;
+use crate::{check::CheckView, diagnostic::DiagnosticView};
 
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct SourceView {
@@ -189,4 +189,20 @@ impl From<Source> for SourceView {
             status,
         }
     }
+}
+
+/// Result of `source add --dry-run`.
+#[derive(Clone, Debug, Serialize)]
+pub struct AddPlanView {
+    pub checks: Vec<CheckView>,
+    pub sql: Vec<String>,
+    pub tables: Vec<String>,
+}
+
+/// Result of `source set --dry-run`.
+#[derive(Clone, Debug, Serialize)]
+pub struct ChangePlanView {
+    pub checks: Vec<CheckView>,
+    pub changes: Vec<String>,
+    pub sql: Vec<String>,
 }

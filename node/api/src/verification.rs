@@ -142,3 +142,21 @@ impl From<VerifiedTable> for TableView {
         }
     }
 }
+
+/// Progress record of `replica verify`.
+#[derive(Clone, Debug, Serialize)]
+pub struct VerificationProgressView {
+    pub replica: String,
+    pub doing: String,
+    pub bytes: u64,
+    pub bytes_done: u64,
+}
+
+/// Progress record of `sink verify`.
+#[derive(Clone, Debug, Serialize)]
+pub struct SinkVerificationProgressView {
+    pub sink: String,
+    pub step: String,
+    pub bytes: u64,
+    pub bytes_done: u64,
+}

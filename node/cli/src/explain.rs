@@ -22,7 +22,6 @@ pub struct ExplainArgs {
 /// A page of the reference documentation. The main binary generates the pages, because it knows all
 /// commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-#[expect(missing_docs, reason = "each variant is named after its page")]
 pub enum Page {
     Config,
     Cli,

@@ -10,10 +10,9 @@ use std::{
 };
 
 use clap::Args;
-use jiff::Timestamp;
+use pgcapture_api::cluster::BackupView;
 use pgcapture_engine::{codes, formats};
 use pgcapture_proto::admin::v1::{BackupRequest, BackupSummary};
-use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 use tonic::Code;
@@ -152,23 +151,9 @@ fn report(
     summary: &BackupSummary,
     is_piped: bool,
 ) -> Result<(), Failure> {
-    let taken_at = Timestamp::from_microsecond(summary.taken_at).unwrap_or_default();
     let file = file.display().to_string();
     if !is_piped && !global.output.is_human_readable() {
-        let view = json!({
-            "file": file,
-            "cluster": summary.cluster,
-            "node": summary.node,
-            "taken_at": format!("{taken_at:.3}"),
-            "index": summary.index,
-            "size_bytes": summary.size_bytes,
-            "sha256": summary.sha256,
-            "sources": summary.source_count,
-            "subscriptions": summary.subscription_count,
-            "replicas": summary.replica_count,
-            "sinks": summary.sink_count,
-            "stored_passwords": summary.stored_passwords,
-        });
+        let view = BackupView::new(file, summary.clone());
         return Ok(output::value(global, &view)?);
     }
     let mut text = format!(

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use pgcapture_api::manifest::StepState;
 use pgcapture_config::config::{ConfigError, Origin, Problem};
 use pgcapture_engine::{
     codes::{self, manifest::DRIFT, manifest::REJECTED},
@@ -16,7 +17,7 @@ use pgcapture_proto::admin::v1::{Check, check::Severity};
 use super::{
     document::Document,
     input,
-    report::{Report, State, names, title},
+    report::{Report, names, title},
     sink_options,
     snapshot::{Clients, Snapshot},
     steps::{Outcome, Runner},
@@ -138,7 +139,7 @@ async fn execute(
     }
     let dropping = check_steps(plan, &mut runner, report).await?;
     if args.dry_run {
-        return report.print(&match report.count(State::Planned) {
+        return report.print(&match report.count(StepState::Planned) {
             0 => "dry run: nothing was changed\n".to_owned(),
             count => format!(
                 "dry run: nothing was changed; {count} step(s) depend on earlier steps and were not \
@@ -179,7 +180,7 @@ async fn check_steps<'a>(
         };
         let state = outcome
             .first_error()
-            .map_or(State::Checked, |_| State::Failed);
+            .map_or(StepState::Checked, |_| StepState::Failed);
         if outcome
             .checks
             .iter()
@@ -189,7 +190,7 @@ async fn check_steps<'a>(
         }
         report.record(index, state, outcome)?;
     }
-    match report.count(State::Failed) {
+    match report.count(StepState::Failed) {
         0 => Ok(dropping),
         count => Err(Failure {
             exit: 3,
@@ -234,10 +235,10 @@ async fn run_steps(
             Err(failure) => (Outcome::default(), Some(failure)),
         };
         let Some(failure) = failure else {
-            report.record(index, State::Applied, outcome)?;
+            report.record(index, StepState::Applied, outcome)?;
             continue;
         };
-        report.record(index, State::Failed, outcome)?;
+        report.record(index, StepState::Failed, outcome)?;
         let applied = match index {
             0 => "no earlier step was applied".to_owned(),
             _ => {

@@ -1,12 +1,12 @@
 //! `pgcapture export`: writes the objects of a cluster as a manifest.
 
 use std::{
-    collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
 };
 
 use clap::Args;
+use pgcapture_api::manifest::ExportView;
 use pgcapture_engine::codes;
 use pgcapture_engine::manifest::{
     object::{Kind, ObjectId, Owner, Settings, Value, key},
@@ -47,15 +47,7 @@ pub async fn run(global: &Global, args: ExportArgs) -> Result<(), Failure> {
     match args.file.filter(|path| path != Path::new("-")) {
         Some(path) => write(&path, &text),
         None if global.output.is_human_readable() => Ok(output::data(&text)?),
-        None => {
-            let mut kinds: BTreeMap<_, _> =
-                Kind::ALL.map(|it| (it.as_str(), BTreeMap::new())).into();
-            for (id, existing) in snapshot.cluster.declarable() {
-                let objects = kinds.entry(id.kind.as_str()).or_default();
-                objects.insert(&id.name, &existing.settings);
-            }
-            Ok(output::value(global, &kinds)?)
-        }
+        None => Ok(output::value(global, &ExportView::from(&snapshot.cluster))?),
     }
 }
 

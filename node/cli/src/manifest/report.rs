@@ -2,13 +2,18 @@
 
 use std::io;
 
+use pgcapture_api::{
+    check::CheckView,
+    diagnostic::DiagnosticView,
+    manifest::{
+        ApplyView, ChangeView, RejectionView, StepState, StepView, UnlistedView, UnverifiedView,
+    },
+};
 use pgcapture_engine::manifest::{
     object::{ObjectId, Value},
     plan::{Action, Change, Plan, Step},
 };
 use pgcapture_proto::admin::v1::check::Severity;
-use serde::Serialize;
-use serde_json::json;
 
 use super::{document::Document, keys, literal, steps::Outcome};
 use crate::{
@@ -19,22 +24,12 @@ use crate::{
 /// Maximum number of objects that a one-line message names.
 const NAMED_MAX: usize = 10;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum State {
-    /// The node has not checked the step.
-    Planned,
-    Checked,
-    Applied,
-    Failed,
-}
-
 #[derive(Debug)]
 pub(super) struct Report<'a> {
     global: &'a Global,
     plan: &'a Plan,
     /// In the order of the plan's steps.
-    results: Vec<(State, Outcome)>,
+    results: Vec<(StepState, Outcome)>,
 }
 
 const fn verb(action: Action) -> &'static str {
@@ -105,7 +100,7 @@ fn outcome_lines(outcome: &Outcome) -> String {
 
 impl<'a> Report<'a> {
     pub(super) fn new(global: &'a Global, plan: &'a Plan) -> Self {
-        let planned = |_| (State::Planned, Outcome::default());
+        let planned = |_| (StepState::Planned, Outcome::default());
         Self {
             global,
             plan,
@@ -149,7 +144,7 @@ impl<'a> Report<'a> {
     pub(super) fn record(
         &mut self,
         index: usize,
-        state: State,
+        state: StepState,
         mut outcome: Outcome,
     ) -> Result<(), Failure> {
         let Some((step, result)) = self.plan.steps.get(index).zip(self.results.get_mut(index))
@@ -166,14 +161,14 @@ impl<'a> Report<'a> {
         *result = (state, outcome);
         let title = title(step);
         self.print(&match state {
-            State::Planned | State::Checked if details.is_empty() => details,
-            State::Planned | State::Checked => format!("{title}:\n{details}"),
-            State::Applied => format!("done: {title}\n{details}"),
-            State::Failed => format!("failed: {title}\n{details}"),
+            StepState::Planned | StepState::Checked if details.is_empty() => details,
+            StepState::Planned | StepState::Checked => format!("{title}:\n{details}"),
+            StepState::Applied => format!("done: {title}\n{details}"),
+            StepState::Failed => format!("failed: {title}\n{details}"),
         })
     }
 
-    pub(super) fn count(&self, state: State) -> usize {
+    pub(super) fn count(&self, state: StepState) -> usize {
         self.results.iter().filter(|it| it.0 == state).count()
     }
 
@@ -191,43 +186,51 @@ impl<'a> Report<'a> {
         let steps = steps.map(|(step, (state, outcome))| {
             let changes = ordered(step).into_iter().map(|change| {
                 let [from, to] = printable(step, change);
-                json!({"key": change.key, "from": from, "to": to})
+                let key = change.key.clone();
+                ChangeView { key, from, to }
             });
-            json!({
-                "action": verb(step.action),
-                "kind": step.id.kind.as_str(),
-                "name": step.id.name,
-                "state": state,
-                "changes": changes.collect::<Vec<_>>(),
-                "checks": Checks::from(outcome.checks.clone()).value(),
-                "effects": outcome.effects,
-            })
+            let checks = outcome.checks.iter().cloned().map(CheckView::from);
+            StepView {
+                action: verb(step.action),
+                kind: step.id.kind.as_str(),
+                name: step.id.name.clone(),
+                state: *state,
+                changes: changes.collect(),
+                checks: checks.collect(),
+                effects: outcome.effects.clone(),
+            }
         });
-        let rejections = plan.rejections.iter().map(|it| {
-            json!({
-                "kind": it.id.kind.as_str(),
-                "name": it.id.name,
-                "key": it.key,
-                "line": document.line(&it.id, it.key.as_deref().unwrap_or_default()),
-                "text": it.reason,
-                "next": it.next,
-            })
+        let rejections = plan.rejections.iter().map(|it| RejectionView {
+            kind: it.id.kind.as_str(),
+            name: it.id.name.clone(),
+            key: it.key.clone(),
+            line: document.line(&it.id, it.key.as_deref().unwrap_or_default()),
+            text: it.reason.clone(),
+            next: it.next.clone(),
         });
-        let unlisted = plan.unlisted.iter();
-        let unlisted = unlisted.map(|id| json!({"kind": id.kind.as_str(), "name": id.name}));
-        let unverified = plan.unverified.iter();
-        let unverified = unverified
-            .map(|(id, key)| json!({"kind": id.kind.as_str(), "name": id.name, "key": key}));
-        let value = json!({
-            "differs": !plan.steps.is_empty() || !plan.rejections.is_empty(),
-            "applied": self.count(State::Applied),
-            "steps": steps.collect::<Vec<_>>(),
-            "rejections": rejections.collect::<Vec<_>>(),
-            "unlisted": unlisted.collect::<Vec<_>>(),
-            "unverified": unverified.collect::<Vec<_>>(),
-            "error": failure.map(|it| json!({"code": it.code, "text": it.text, "next": it.next})),
+        let unlisted = plan.unlisted.iter().map(|id| UnlistedView {
+            kind: id.kind.as_str(),
+            name: id.name.clone(),
         });
-        ignore_closed_pipe(output::value(self.global, &value))
+        let unverified = plan.unverified.iter().map(|(id, key)| UnverifiedView {
+            kind: id.kind.as_str(),
+            name: id.name.clone(),
+            key,
+        });
+        let view = ApplyView {
+            differs: !plan.steps.is_empty() || !plan.rejections.is_empty(),
+            applied: self.count(StepState::Applied),
+            steps: steps.collect(),
+            rejections: rejections.collect(),
+            unlisted: unlisted.collect(),
+            unverified: unverified.collect(),
+            error: failure.map(|it| DiagnosticView {
+                code: it.code.clone(),
+                text: it.text.clone(),
+                next: it.next.clone(),
+            }),
+        };
+        ignore_closed_pipe(output::value(self.global, &view))
     }
 }
 

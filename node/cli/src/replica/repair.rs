@@ -2,9 +2,8 @@
 //! the initial copy.
 
 use clap::Args;
-use pgcapture_api::replica::ReplicaView;
+use pgcapture_api::replica::{RecopyView, ReplicaView, SkipView};
 use pgcapture_proto::admin::v1::{ChangeReplicaRequest, RecopyTablesRequest, SkipChangeRequest};
-use serde_json::json;
 
 use super::add::OnConflict;
 use crate::{Failure, Global, connect, show::output};
@@ -34,7 +33,10 @@ pub(super) async fn skip(global: &Global, name: String) -> Result<(), Failure> {
     let request = SkipChangeRequest { name: name.clone() };
     let skipped = client.skip_change(request).await?.into_inner().skipped;
     if !global.output.is_human_readable() {
-        let result = json!({"replica": name, "skipped": skipped});
+        let result = SkipView {
+            replica: name,
+            skipped,
+        };
         return Ok(output::value(global, &result)?);
     }
     output::data(&format!("skipped: {skipped}\n"))?;
@@ -54,7 +56,10 @@ pub(super) async fn recopy(global: &Global, args: RecopyArgs) -> Result<(), Fail
     };
     let tables = client.recopy_tables(request).await?.into_inner().tables;
     if !global.output.is_human_readable() {
-        let result = json!({"replica": name, "tables": tables});
+        let result = RecopyView {
+            replica: name,
+            tables,
+        };
         return Ok(output::value(global, &result)?);
     }
     output::data(&format!(

@@ -2,11 +2,10 @@
 //! comparison.
 
 use clap::Args;
-use pgcapture_api::verification::VerificationView;
+use pgcapture_api::verification::{VerificationProgressView, VerificationView};
 use pgcapture_config::units::Span;
 use pgcapture_engine::{apply::verify::PARALLEL_MAX, codes};
 use pgcapture_proto::admin::v1::{VerifyReplicaRequest, VerifyReport};
-use serde::Serialize;
 
 use crate::{
     Failure, Global, connect,
@@ -81,8 +80,8 @@ async fn request_verification(
         if let Some(report) = response.report {
             return Ok(report);
         }
-        screen.show(&Verifying {
-            replica: &args.name,
+        screen.show(&VerificationProgressView {
+            replica: args.name.clone(),
             doing: response.doing,
             bytes: response.bytes,
             bytes_done: response.bytes_done,
@@ -92,15 +91,7 @@ async fn request_verification(
     Err(Failure::new(6, &codes::node::UNREACHABLE, text).next("run the command again"))
 }
 
-#[derive(Serialize)]
-struct Verifying<'a> {
-    replica: &'a str,
-    doing: String,
-    bytes: u64,
-    bytes_done: u64,
-}
-
-impl Progress for Verifying<'_> {
+impl Progress for VerificationProgressView {
     fn heading(&self) -> String {
         format!("comparing {} with its source", self.replica)
     }

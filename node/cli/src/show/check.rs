@@ -49,13 +49,13 @@ impl Checks {
     }
 
     /// Machine-readable form.
-    pub(crate) fn value(&self) -> serde_json::Value {
-        serde_json::json!(self.0)
+    pub(crate) fn views(&self) -> Vec<CheckView> {
+        self.0.clone()
     }
 
     /// Prints the checks, as data in a dry run and to stderr otherwise. Fails if any check failed.
     pub(crate) fn report(&self, global: &Global, dry_run: bool) -> Result<(), Failure> {
-        output::plan(global, dry_run, &self.value(), &self.lines())?;
+        output::plan(global, dry_run, &self.0, &self.lines())?;
         self.fail_on_errors()
     }
 

@@ -138,14 +138,19 @@ pub(crate) fn notice(global: &Global, text: &str) {
 }
 
 /// Prints a command's plan: to stdout in a dry run, otherwise to stderr.
-pub(crate) fn plan(global: &Global, dry_run: bool, json: &Value, text: &str) -> io::Result<()> {
+pub(crate) fn plan(
+    global: &Global,
+    dry_run: bool,
+    view: &impl Serialize,
+    text: &str,
+) -> io::Result<()> {
     if !dry_run {
         notice(global, text);
         Ok(())
     } else if global.output.is_human_readable() {
         data(text)
     } else {
-        value(global, json)
+        value(global, view)
     }
 }
 

@@ -4,11 +4,13 @@
 
 use std::time::Duration;
 
-use pgcapture_api::{dump::DumpView, sink::SinkView};
+use pgcapture_api::{
+    dump::DumpView,
+    sink::{SinkProgressView, SinkView},
+};
 use pgcapture_config::check::Check;
 use pgcapture_engine::codes::{self, node, sink::STALE};
 use pgcapture_proto::admin::v1::{GetDumpRequest, SinkState};
-use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
@@ -161,7 +163,7 @@ impl Watcher<'_> {
         }
     }
 
-    async fn poll(&mut self) -> Result<SinkProgress, Failure> {
+    async fn poll(&mut self) -> Result<SinkProgressView, Failure> {
         let sink = calls::get(connect::sinks(self.global).await?, self.name).await?;
         if self.goal == Goal::Resynced && sink.dump.is_some() {
             self.dump_id.clone_from(&sink.dump);
@@ -169,7 +171,7 @@ impl Watcher<'_> {
         // A sink that is not running has an error to report, which a failure here must not hide.
         let id = self.dump_id.clone();
         let Some(id) = id.filter(|_| sink.state == SinkState::Running) else {
-            return Ok(SinkProgress { sink, dump: None });
+            return Ok(SinkProgressView { sink, dump: None });
         };
         let mut dumps = connect::dumps(self.global).await?;
         let dump = match dumps.get_dump(GetDumpRequest { id }).await {
@@ -177,11 +179,11 @@ impl Watcher<'_> {
             Err(status) if status.code() == Code::NotFound => None,
             Err(status) => return Err(status.into()),
         };
-        Ok(SinkProgress { sink, dump })
+        Ok(SinkProgressView { sink, dump })
     }
 
     /// Shows a status, and returns whether it reaches the goal.
-    fn advance(&mut self, status: &SinkProgress) -> Result<bool, Failure> {
+    fn advance(&mut self, status: &SinkProgressView) -> Result<bool, Failure> {
         let (sink, is_resync) = (&status.sink, self.goal == Goal::Resynced);
         if sink.state == SinkState::Running || (is_resync && sink.state == SinkState::Retrying) {
             self.active_at = Instant::now();
@@ -191,7 +193,7 @@ impl Watcher<'_> {
         let has_dump_ended = status.dump.as_ref().is_none_or(DumpView::has_ended);
         let is_reached = self.goal.judge(sink, waited, timeout)? && has_dump_ended;
         if is_resync && is_reached {
-            self.screen.line(&status.summary()?);
+            self.screen.line(&summary(status)?);
         } else if is_resync {
             self.screen.show(status);
             let problems = [sink.state_problem(), sink.resync_problem()];
@@ -206,38 +208,25 @@ impl Watcher<'_> {
     }
 }
 
-/// A sink and its last dump. `-o ndjson` prints it as a progress record.
-#[derive(Serialize)]
-struct SinkProgress {
-    sink: SinkView,
-    dump: Option<DumpView>,
-}
-
-impl SinkProgress {
-    fn running_dump(&self) -> Option<&DumpView> {
-        self.dump.as_ref().filter(|_| self.sink.dump.is_some())
-    }
-
-    /// Describes a resync that has ended. Fails if another command dismissed it.
-    fn summary(&self) -> Result<String, Failure> {
-        let name = &self.sink.name;
-        match &self.dump {
-            Some(dump) if dump.state == "finished" => {
-                Ok(format!("dump {} {}", dump.id, end_text(dump)))
-            }
-            Some(dump) if dump.state == "cancelled" => {
-                let text = format!("dump {} of sink {name} was cancelled", dump.id);
-                Err(Failure::new(1, &STALE, text).next(format!("pgcapture sink resync {name}")))
-            }
-            // A short dump can start and end between two polls.
-            Some(_) | None => Ok(format!(
-                "sink {name} has finished: no tables are left to dump"
-            )),
+/// Describes a resync that has ended. Fails if another command dismissed it.
+fn summary(progress: &SinkProgressView) -> Result<String, Failure> {
+    let name = &progress.sink.name;
+    match &progress.dump {
+        Some(dump) if dump.state == "finished" => {
+            Ok(format!("dump {} {}", dump.id, end_text(dump)))
         }
+        Some(dump) if dump.state == "cancelled" => {
+            let text = format!("dump {} of sink {name} was cancelled", dump.id);
+            Err(Failure::new(1, &STALE, text).next(format!("pgcapture sink resync {name}")))
+        }
+        // A short dump can start and end between two polls.
+        Some(_) | None => Ok(format!(
+            "sink {name} has finished: no tables are left to dump"
+        )),
     }
 }
 
-impl Progress for SinkProgress {
+impl Progress for SinkProgressView {
     fn heading(&self) -> String {
         let SinkView { source, name, .. } = &self.sink;
         format!("dumping {source} to sink {name}")
@@ -336,11 +325,11 @@ mod tests {
                 state: state.to_owned(),
                 ..Dump::default()
             };
-            let status = SinkProgress {
+            let status = SinkProgressView {
                 sink: sink(SinkState::Running, &[]),
                 dump: Some(dump.into()),
             };
-            assert_eq!(status.summary().is_ok(), is_done, "{state}");
+            assert_eq!(summary(&status).is_ok(), is_done, "{state}");
         }
     }
 }

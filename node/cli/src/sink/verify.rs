@@ -1,11 +1,10 @@
 //! `pgcapture sink verify`: compares a sink's target with its source. Ctrl-C cancels the comparison.
 
 use clap::Args;
-use pgcapture_api::verification::SinkVerificationView;
+use pgcapture_api::verification::{SinkVerificationProgressView, SinkVerificationView};
 use pgcapture_config::units::Span;
 use pgcapture_engine::codes;
 use pgcapture_proto::admin::v1::{VerifyReport, VerifySinkRequest};
-use serde::Serialize;
 
 use super::{calls, options::SinkName, resync::table_arguments};
 use crate::{
@@ -73,8 +72,8 @@ async fn request_report(
         if let Some(report) = response.report {
             return Ok(report);
         }
-        screen.show(&Verifying {
-            sink: &sink,
+        screen.show(&SinkVerificationProgressView {
+            sink: sink.clone(),
             step: response.step,
             bytes: response.bytes,
             bytes_done: response.bytes_done,
@@ -84,15 +83,7 @@ async fn request_report(
     Err(Failure::new(6, &codes::node::UNREACHABLE, text).next("run the command again"))
 }
 
-#[derive(Serialize)]
-struct Verifying<'a> {
-    sink: &'a str,
-    step: String,
-    bytes: u64,
-    bytes_done: u64,
-}
-
-impl Progress for Verifying<'_> {
+impl Progress for SinkVerificationProgressView {
     fn heading(&self) -> String {
         format!("comparing {} with its source", self.sink)
     }

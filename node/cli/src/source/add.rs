@@ -3,7 +3,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use clap::Args;
-use pgcapture_api::source::SourceView;
+use pgcapture_api::source::{AddPlanView, SourceView};
 use pgcapture_engine::{
     codes::{node, source},
     log::backend::LogBackend,
@@ -264,7 +264,11 @@ fn show_plan(
     tables: &[String],
     dry_run: bool,
 ) -> Result<(), Failure> {
-    let value = serde_json::json!({"checks": checks.value(), "sql": sql, "tables": tables});
+    let view = AddPlanView {
+        checks: checks.views(),
+        sql: sql.to_vec(),
+        tables: tables.to_vec(),
+    };
     let mut out = checks.lines();
     let will_run = !dry_run && checks.fail_on_errors().is_ok();
     if sql.is_empty() {
@@ -278,5 +282,5 @@ fn show_plan(
             out.push_str(&format!("  {}\n", shortened(statement)));
         }
     }
-    Ok(output::plan(global, dry_run, &value, &out)?)
+    Ok(output::plan(global, dry_run, &view, &out)?)
 }

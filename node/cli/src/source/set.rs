@@ -1,7 +1,7 @@
 //! `pgcapture source set`: runs the checks, then changes only the given settings.
 
 use clap::{Args, ValueEnum};
-use pgcapture_api::source::SourceView;
+use pgcapture_api::source::{ChangePlanView, SourceView};
 use pgcapture_engine::cluster::OnGap;
 use pgcapture_proto::admin::v1::{ChangeSourceRequest, Patterns};
 
@@ -165,9 +165,12 @@ pub(super) async fn run(global: &Global, args: SetArgs) -> Result<(), Failure> {
     if response.changes.is_empty() {
         reported.push_str("nothing to change: the source already has these settings\n");
     }
-    let (changes, sql) = (&response.changes, &response.sql);
-    let value = serde_json::json!({"checks": checks.value(), "changes": changes, "sql": sql});
-    output::plan(global, dry_run, &value, &reported)?;
+    let view = ChangePlanView {
+        checks: checks.views(),
+        changes: response.changes,
+        sql: response.sql,
+    };
+    output::plan(global, dry_run, &view, &reported)?;
     checks.fail_on_errors()?;
     match response.source {
         Some(source) => Ok(output::one(global, &SourceView::from(source))?),
