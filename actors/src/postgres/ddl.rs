@@ -45,6 +45,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
         include_str!("ddl/corrections.sql"),
         include_str!("ddl/resolution.sql"),
         include_str!("ddl/owners.sql"),
+        include_str!("ddl/grantees.sql"),
         include_str!("ddl/spares.sql"),
         include_str!("ddl/waits.sql"),
         include_str!("ddl/tables.sql"),
@@ -63,7 +64,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 9;
+const VERSION: u32 = 10;
 
 /// The script that removes DDL capture, in one transaction.
 pub const REMOVE: &str = include_str!("ddl/remove.sql");

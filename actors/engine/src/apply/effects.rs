@@ -4,7 +4,7 @@
 //! The same SQL can have a different result on a replica. The applier therefore compares the
 //! outcome of each replayed statement with the recorded effects.
 
-use std::fmt;
+use std::{collections::HashMap, fmt};
 
 use serde::Deserialize;
 
@@ -60,6 +60,8 @@ pub struct Effects {
     pub former_owners: Vec<String>,
     /// The current owners of the objects that may have belonged to `former_owners`.
     pub owners: Vec<OwnedObject>,
+    /// Roles that may have owned these objects in between, and so lost their grants on them.
+    pub former_grantees: Vec<String>,
 }
 
 /// The default privileges that a statement gave to new objects.
@@ -137,6 +139,8 @@ pub struct OwnedObject {
     /// Identifies the source transaction that last changed the object.
     #[serde(default)]
     pub version: String,
+    /// The other roles that have privileges on the object, if they are known.
+    pub grantees: Option<Vec<String>>,
 }
 
 /// An object that a replayed statement has dropped on the replica.
@@ -232,23 +236,41 @@ impl Effects {
         differences
     }
 
-    /// Returns the objects in `on_replica` that belong to a former owner and have a different owner
-    /// on the source. Each result carries the source's owner.
+    /// Returns the changes of ownership to apply, in order, to the objects in `on_replica` that belong to a
+    /// former owner.
+    ///
+    /// An object passes through each former grantee that has no privilege on it on the source. Unlike a
+    /// `REVOKE`, that also transfers the role's column privileges and the grants that the role has made.
     #[must_use]
-    pub fn reassigned(&self, on_replica: Vec<OwnedObject>) -> Vec<OwnedObject> {
+    pub fn reassigned(&self, on_replica: &[OwnedObject]) -> Vec<OwnedObject> {
         let owners = self.owners.iter();
-        let owners: std::collections::HashMap<_, _> = owners
-            .map(|it| ((it.keyword.as_str(), it.identity.as_str()), &it.owner))
-            .collect();
-        let reassign = |object: OwnedObject| {
-            let owner = *owners.get(&(object.keyword.as_str(), object.identity.as_str()))?;
-            let is_moved = self.former_owners.contains(&object.owner) && *owner != object.owner;
-            is_moved.then(|| OwnedObject {
+        let owners: HashMap<_, _> = owners.map(|it| ((&it.keyword, &it.identity), it)).collect();
+        let mut changes = Vec::new();
+        for object in on_replica
+            .iter()
+            .filter(|it| self.former_owners.contains(&it.owner))
+        {
+            let Some(on_source) = owners.get(&(&object.keyword, &object.identity)) else {
+                continue;
+            };
+            let was_owner = |role: &&String| {
+                **role != on_source.owner
+                    && self.former_grantees.contains(role)
+                    && on_source
+                        .grantees
+                        .as_ref()
+                        .is_some_and(|it| !it.contains(role))
+            };
+            let mut path = Vec::from_iter(object.grantees.iter().flatten().filter(was_owner));
+            if !path.is_empty() || on_source.owner != object.owner {
+                path.push(&on_source.owner);
+            }
+            changes.extend(path.into_iter().map(|owner| OwnedObject {
                 owner: owner.clone(),
-                ..object
-            })
-        };
-        on_replica.into_iter().filter_map(reassign).collect()
+                ..object.clone()
+            }));
+        }
+        changes
     }
 }
 
@@ -338,7 +360,31 @@ mod tests {
             owned("b", "other"),
             owned("local", "leaver"),
         ];
-        assert_eq!(effects.reassigned(on_replica), [owned("a", "heir")]);
+        assert_eq!(effects.reassigned(&on_replica), [owned("a", "heir")]);
+    }
+
+    #[test]
+    fn an_object_passes_through_the_former_grantees_that_the_source_lacks() {
+        let owned = |owner: &str, grantees: Option<&[&str]>| OwnedObject {
+            owner: owner.to_owned(),
+            grantees: grantees.map(texts),
+            ..OwnedObject::default()
+        };
+        let path = |owner, grantees| {
+            let effects = Effects {
+                former_owners: texts(&["a"]),
+                former_grantees: texts(&["b", "unrelated"]),
+                owners: vec![owned(owner, grantees)],
+                ..Effects::default()
+            };
+            let changes = effects.reassigned(&[owned("a", Some(&["b", "local"]))]);
+            String::from_iter(changes.into_iter().map(|it| it.owner))
+        };
+        assert_eq!(path("a", Some(&[])), "ba");
+        assert_eq!(path("b", Some(&[])), "b");
+        assert_eq!(path("c", Some(&[])), "bc");
+        assert_eq!(path("c", Some(&["b"])), "c");
+        assert_eq!(path("a", None), "");
     }
 
     #[test]

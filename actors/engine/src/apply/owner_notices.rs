@@ -22,12 +22,20 @@ impl OwnerNotices {
         // Drop notices at or after `at`, because the applier rereads the change log after a
         // rollback.
         self.0.retain(|(position, _)| *position < at);
-        owners.retain(|it| !self.0.iter().any(|(_, earlier)| earlier.contains(it)));
+        // A grant on a column or a sequence changes the grantees but not the version.
+        let key = |it: &OwnedObject| OwnedObject {
+            grantees: None,
+            ..it.clone()
+        };
+        owners.retain(|it| {
+            let key = key(it);
+            !self.0.iter().any(|(_, earlier)| earlier.contains(&key))
+        });
         if self.0.len() >= NOTICES_MAX {
             self.0.pop_front();
         }
         let versioned = owners.iter().filter(|it| !it.version.is_empty());
-        let versioned: HashSet<_> = versioned.cloned().collect();
+        let versioned: HashSet<_> = versioned.map(key).collect();
         if !versioned.is_empty() {
             self.0.push_back((at, versioned));
         }

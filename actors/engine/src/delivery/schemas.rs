@@ -142,10 +142,13 @@ impl SchemaTracker {
             let tracked = self.get(&whole.schema, &whole.table);
             let before = tracked.map(|it| &it.sent);
             // Rows have a generated column only if the publication asks for it.
-            let was_sent = |name: &str| before.is_some_and(|it| column(it, name).is_some());
+            let is_published = |generated: &ColumnSchema| {
+                recorded.published.contains(&(whole.oid, generated.number))
+                    || before.is_some_and(|it| column(it, &generated.name).is_some())
+            };
             let mut sent = whole.clone();
             sent.columns
-                .retain(|column| !column.generated || was_sent(&column.name));
+                .retain(|column| !column.generated || is_published(column));
             if is_described || tracked.is_none_or(|it| it.must_repeat || it.sent != sent) {
                 described.columns.clone_from(&sent.columns);
                 changed.push(described);

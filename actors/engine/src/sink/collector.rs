@@ -183,8 +183,16 @@ impl Collector {
     /// Returns whether the caller must call [`Self::add_types`] before it pushes `delivery`.
     #[must_use]
     pub fn lacks_types(&self, delivery: &Delivery) -> bool {
-        let mut schemas = delivery.messages.iter().flat_map(Message::schemas);
-        schemas.any(|schema| self.tables.lacks_types(schema))
+        let mut others = delivery.messages.iter().filter_map(|it| it.rest.as_ref());
+        others.any(|rest| {
+            // A table is also reported as stale when one of its composite types has changed.
+            let stale = rest
+                .logical
+                .as_ref()
+                .and_then(|it| stale_message(&it.prefix, &it.content));
+            stale.is_some_and(|it| it.publication.is_empty())
+                || rest.schemas.iter().any(|it| self.tables.lacks_types(it))
+        })
     }
 
     /// Adds the user-defined types of the source's catalog.

@@ -23,7 +23,7 @@ impl Session {
     /// Transfers the objects of former owners to the roles that own them on the source.
     pub(crate) async fn reassign(&mut self, effects: &Effects) -> Result<(), PgError> {
         let sql = format!(
-            "SELECT keyword, (pg_identify_object(classid, objid, 0)).identity, rolname FROM (\n{OWNED}\n) owned \
+            "SELECT keyword, (pg_identify_object(classid, objid, 0)).identity, rolname, grantees FROM (\n{OWNED}\n) owned \
              JOIN pg_roles r ON r.oid = owner_id WHERE is_alterable AND rolname = ANY ($1) \
              ORDER BY keyword <> 'SCHEMA'"
         );
@@ -37,10 +37,11 @@ impl Session {
                 keyword: row.get("keyword")?,
                 identity: row.get::<Option<String>>("identity")?.unwrap_or_default(),
                 owner: row.get("rolname")?,
+                grantees: Some(row.get("grantees")?),
                 ..OwnedObject::default()
             });
         }
-        let moved = effects.reassigned(found).into_iter();
+        let moved = effects.reassigned(&found).into_iter();
         let statements = moved.map(|it| {
             let owner = quote_ident(&it.owner);
             format!("ALTER {} {} OWNER TO {owner}", it.keyword, it.identity)

@@ -113,6 +113,7 @@ BEGIN
     IF pgcapture.callers_publication(publication_name) IS NOT NULL THEN
         DELETE FROM pgcapture.ddl_state WHERE kind IN ('file', 'identity', 'keyless', 'owner', 'unpublished');
         PERFORM pgcapture.remember_owners(true);
+        PERFORM pgcapture.remember_grantees();
         INSERT INTO pgcapture.ddl_state (kind, relation, value) SELECT 'identity', c.oid, value
         FROM jsonb_each_text(identities) JOIN pg_class c ON c.oid = to_regclass(key)
         WHERE pg_has_role(session_user, relowner, 'USAGE');
@@ -136,6 +137,7 @@ BEGIN
     PERFORM set_config('pgcapture.replaying', 'off', true);
     PERFORM pgcapture.check_owners();
     PERFORM pgcapture.remember_owners(true);
+    PERFORM pgcapture.remember_grantees();
     PERFORM pgcapture.update_readers();
     -- A partition whose concurrent detach has not finished is no longer published with its parent.
     PERFORM pgcapture.publish_table(inhrelid) FROM pg_inherits WHERE inhdetachpending;
@@ -239,5 +241,6 @@ BEGIN
     PERFORM pgcapture.update_readers();
     DELETE FROM pgcapture.ddl_state WHERE kind = 'owner' AND object IS NULL;
     PERFORM pgcapture.remember_owners(true);
+    PERFORM pgcapture.remember_grantees();
 END
 $do$;

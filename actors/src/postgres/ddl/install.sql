@@ -91,7 +91,7 @@ CREATE UNLOGGED TABLE IF NOT EXISTS pgcapture.ddl_state (
     name text,
     value text
 );
-ALTER TABLE pgcapture.ddl_state ADD COLUMN IF NOT EXISTS object oid;
+ALTER TABLE pgcapture.ddl_state ADD COLUMN IF NOT EXISTS object oid, ADD COLUMN IF NOT EXISTS owned_since xid;
 CREATE INDEX IF NOT EXISTS ddl_state_kind ON pgcapture.ddl_state (kind, relation);
 
 -- What SQL is mostly made of, as parts of a regular expression. A word counts with the character after it, so that

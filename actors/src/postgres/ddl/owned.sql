@@ -8,7 +8,24 @@ SELECT
     o.owner_id,
     o.written,
     o.keyword <> 'TYPE' OR current_setting('server_version_num')::int < 170000
-    OR o.objid NOT IN (SELECT r.rngmultitypid FROM pg_range AS r) AS is_alterable
+    OR o.objid NOT IN (SELECT r.rngmultitypid FROM pg_range AS r) AS is_alterable,
+    -- The other roles in the privileges of the object, and of the sequences and types that follow it.
+    array(
+        SELECT DISTINCT pg_get_userbyid(s.refobjid)::text FROM (
+            SELECT o.classid, o.objid
+            UNION ALL
+            SELECT d.classid, d.objid FROM pg_depend AS d
+            WHERE
+                d.refclassid = o.classid AND d.refobjid = o.objid AND d.deptype IN ('a', 'i')
+                AND (d.classid = 'pg_type'::regclass OR d.objid IN (SELECT q.seqrelid FROM pg_sequence AS q))
+        ) AS part
+        INNER JOIN pg_shdepend AS s ON part.classid = s.classid AND part.objid = s.objid
+        WHERE
+            s.deptype = 'a' AND s.dbid = (
+                SELECT b.oid FROM pg_database AS b
+                WHERE b.datname = current_database()
+            )
+    ) AS grantees
 FROM (
     SELECT
         tableoid AS classid, oid AS objid, relowner AS owner_id, xmin AS written,

@@ -443,7 +443,7 @@ $function$;
 -- extensions, and objects of this server: publications, subscriptions, user mappings and our own schema.
 CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
--- pgcapture DDL capture, version 9
+-- pgcapture DDL capture, version 10
 DECLARE
     is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
     author text := current_setting('pgcapture.caller_role', true);
@@ -535,6 +535,11 @@ BEGIN
         IF TG_TAG IN ('CREATE TABLE', 'ALTER TABLE', 'CREATE INDEX') THEN
             effects := effects || pgcapture.replay_adjustments(TG_TAG, found.words, effects ->> 'corrections');
         END IF;
+        IF TG_TAG = 'ALTER TYPE' AND found.words ~* '[[:<:]](rename[[:space:]]+value|(add|drop|rename)[[:space:]]+attribute)[[:>:]]'
+            OR TG_TAG = 'ALTER TABLE' AND found.words ~* '[[:<:]](add|drop|rename)[[:>:]]'
+        THEN
+            PERFORM pgcapture.report_type_users();
+        END IF;
         IF TG_TAG = 'CREATE INDEX' THEN
             effects := effects || jsonb_build_object('exact', pgcapture.exact_index(found.statement));
         ELSIF found.words ~* '[[:<:]]from[[:space:]]+current[[:>:]]' AND TG_TAG ~ ' (FUNCTION|PROCEDURE|ROUTINE)$' THEN
@@ -544,6 +549,7 @@ BEGIN
     ELSIF TG_TAG IN ('GRANT', 'REVOKE') THEN
         effects := jsonb_build_object('exact', pgcapture.exact_grant(found.statement));
     END IF;
+    PERFORM pgcapture.note_grantees(TG_TAG, found.words) WHERE TG_EVENT <> 'sql_drop';
     -- This stays a string, because the statement's code can change the setting.
     effects := coalesce(effects, '{}')
         || jsonb_build_object('shadowing', nullif(current_setting(pgcapture.shadowing_setting(stack), true), ''));

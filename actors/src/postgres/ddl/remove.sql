@@ -13,26 +13,27 @@ BEGIN
     -- With those of earlier releases.
     ours := ARRAY(SELECT p.oid FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace
         WHERE nspname = 'pgcapture' AND proname IN (
-            'accepts_updates', 'add_table', 'after_table', 'are_unselected', 'await_granted_tables', 'await_node', 'await_publication',
-            'awaits_ancestor', 'before_ddl', 'block_grants', 'call_stack', 'callers_publication', 'check_files',
-            'check_operations', 'check_owners', 'column_types', 'default_privileges', 'delete_membership',
+            'accepts_updates', 'add_table', 'after_table', 'are_unselected', 'await_granted_tables', 'await_node',
+            'await_publication', 'awaits_ancestor', 'before_ddl', 'block_grants', 'call_stack', 'callers_publication',
+            'check_files', 'check_operations', 'check_owners', 'column_types', 'default_privileges', 'delete_membership',
             'detach_correction', 'detach_once', 'detach_preparation', 'detached_partition', 'dropped_objects',
             'empty_spares', 'exact_grant', 'exact_index', 'find_relation', 'first_statement', 'forget_readers',
-            'forget_rows', 'forget_table', 'granted_tables', 'guard_rows', 'has_tag', 'index_names_correction',
-            'is_new_table', 'is_our_publication', 'is_own_statement', 'is_own_write', 'is_recent', 'is_replaying',
-            'is_selected', 'is_temporary', 'keep_unseen_writable', 'keep_writable', 'key_names_correction', 'leaves',
-            'like_correction', 'lock_for_removal', 'locked_publications', 'lost_keys_correction', 'main_publication',
-            'maintain', 'make_acceptable', 'makes_nothing', 'makes_temporary', 'may_delete_membership',
+            'forget_rows', 'forget_table', 'former_grantees', 'granted_tables', 'guard_rows', 'has_tag',
+            'index_names_correction', 'is_new_table', 'is_our_publication', 'is_own_statement', 'is_own_write', 'is_recent',
+            'is_replaying', 'is_selected', 'is_temporary', 'keep_unseen_writable', 'keep_writable', 'key_names_correction',
+            'leaves', 'like_correction', 'lock_for_removal', 'locked_publications', 'lost_keys_correction',
+            'main_publication', 'maintain', 'make_acceptable', 'makes_nothing', 'makes_temporary', 'may_delete_membership',
             'may_have_truncated', 'move_table', 'move_tables', 'next_statement', 'not_null_correction',
-            'not_null_preparation', 'note_caller', 'note_files', 'note_shadowing', 'only_casts', 'owns_object', 'plain_parts',
-            'publish_later', 'publish_new_table', 'publish_table', 'readers', 'record_ddl', 'recorded_count',
-            'remember_identity', 'remember_owners', 'replay_adjustments', 'replica_block', 'report_conversion',
-            'report_failure', 'report_made', 'report_stale', 'republish_table', 'resume_table', 'revoked_tables',
-            'run_own', 'running_statement', 'runs_script', 'set_patterns', 'settings_preparation', 'shadowing_setting', 'spares',
-            'statement_of_function', 'suspend_table', 'table_schemas', 'take_over', 'tell_of_altered_table',
-            'tell_of_table', 'touched_objects', 'unpublish_tables', 'update_readers', 'usable_spares', 'used_objects', 'waiting_tables',
-            'watch_tables', 'with_ancestors', 'without_temporary', 'without_temporary_like', 'without_unicode_escapes',
-            'write_notice', 'write_row'));
+            'not_null_preparation', 'note_caller', 'note_files', 'note_grantees', 'note_shadowing', 'only_casts',
+            'owner_set_by', 'owns_object', 'plain_parts', 'publish_later', 'publish_new_table', 'publish_table', 'readers',
+            'record_ddl', 'recorded_count', 'remember_grantees', 'remember_identity', 'remember_owners',
+            'replay_adjustments', 'replica_block', 'report_conversion', 'report_failure', 'report_made', 'report_stale',
+            'report_type_users', 'republish_table', 'resume_table', 'revoked_tables', 'run_own', 'running_statement',
+            'runs_script', 'set_patterns', 'settings_preparation', 'shadowing_setting', 'spares', 'statement_of_function',
+            'suspend_table', 'table_schemas', 'take_over', 'tell_of_altered_table', 'tell_of_table', 'touched_objects',
+            'unpublish_tables', 'update_readers', 'usable_spares', 'used_objects', 'waiting_tables', 'watch_tables',
+            'with_ancestors', 'without_temporary', 'without_temporary_like', 'without_unicode_escapes', 'write_notice',
+            'write_row'));
     FOR made IN SELECT evtname FROM pg_event_trigger WHERE evtfoid = ANY (ours) LOOP
         EXECUTE format('DROP EVENT TRIGGER %I', made);
     END LOOP;

@@ -17,6 +17,12 @@ SELECT jsonb_strip_nulls(jsonb_build_object(
                 SELECT FROM pg_constraint
                 WHERE conrelid = c.oid AND contype = 'n' AND conkey = ARRAY[attnum] AND NOT convalidated),
             'generated', attgenerated <> '',
+            -- Whether every publication of the table sends this generated column.
+            'published', CASE WHEN attgenerated = 's' THEN (
+                SELECT bool_and(CASE WHEN to_jsonb(r) ->> 'prattrs' IS NULL THEN to_jsonb(p) ->> 'pubgencols' = 's'
+                    ELSE to_jsonb(r) -> 'prattrs' @> to_jsonb(attnum) END)
+                FROM pg_publication p LEFT JOIN pg_publication_rel r ON prpubid = p.oid AND prrelid = c.oid
+                WHERE puballtables OR prrelid IS NOT NULL) END,
             'default_expression', (
                 SELECT pg_get_expr(adbin, 0) FROM pg_attrdef WHERE adrelid = c.oid AND adnum = attnum AND attgenerated = ''),
             'existing_rows_value', (

@@ -473,6 +473,29 @@ BEGIN
 END
 $function$;
 
+-- Reports the tables that store values of the altered types, also inside domains, arrays, ranges and other composite types.
+-- Replicas repeat the statement, but the values that consumers have received are outdated.
+CREATE OR REPLACE FUNCTION pgcapture.report_type_users()
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    id oid;
+BEGIN
+    FOR id IN WITH RECURSIVE used (type_id, table_id) AS (
+            SELECT coalesce((SELECT reltype FROM pg_class WHERE tableoid = classid AND oid = objid), objid), NULL::oid
+            FROM pg_event_trigger_ddl_commands() WHERE classid IN ('pg_type'::regclass, 'pg_class'::regclass)
+            UNION
+            SELECT dependent.* FROM used, LATERAL (
+                SELECT coalesce(reltype, objid), CASE WHEN relkind = 'r' AND relpersistence = 'p' THEN c.oid END
+                FROM pg_depend LEFT JOIN pg_class c ON c.tableoid = classid AND c.oid = objid
+                WHERE refclassid = 'pg_type'::regclass AND refobjid = type_id
+                AND (classid = 'pg_type'::regclass OR objsubid > 0) OFFSET 0) dependent)
+        SELECT table_id FROM used WHERE table_id IS NOT NULL
+    LOOP
+        PERFORM pgcapture.tell_of_table('table_stale', id, ''::text);
+    END LOOP;
+END
+$function$;
+
 -- Reports all tables of a publication once it sends every kind of change again. State of kind `partial` lists the
 -- publications that do not.
 CREATE OR REPLACE FUNCTION pgcapture.check_operations(publication oid)

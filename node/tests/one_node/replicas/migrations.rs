@@ -165,6 +165,53 @@ async fn a_reassignment_right_after_a_drop_is_followed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_intermediate_owner_loses_its_grants_on_each_major() -> Result<()> {
+    let roles = "CREATE ROLE first; CREATE ROLE second; CREATE ROLE third; CREATE ROLE reader";
+    let schema = format!(
+        "{roles}; CREATE TABLE done (id int PRIMARY KEY); GRANT CREATE ON SCHEMA public TO PUBLIC; SET ROLE first; \
+         CREATE TABLE a (id serial PRIMARY KEY); CREATE TABLE b (id int PRIMARY KEY); \
+         GRANT SELECT ON b TO second WITH GRANT OPTION; SET ROLE second; GRANT SELECT ON b TO reader"
+    );
+    let pair = Pair::of(&schema, "").await?;
+    pair.replica.sql(roles).await?;
+    pair.follow("--whole-schema").await?;
+    pair.replica.sql("GRANT SELECT ON a TO reader").await?;
+    let privileges = "SELECT string_agg(concat(relname, relowner::regrole, ARRAY( \
+          SELECT DISTINCT concat(grantor::regrole, grantee::regrole) FROM aclexplode(relacl) ORDER BY 1), \
+          (SELECT attacl FROM pg_attribute WHERE attrelid = c.oid AND attnum = 1)), ' ' ORDER BY relname) \
+         FROM pg_class c WHERE relname IN ('a_id_seq', 'b', 'c')";
+    let source = &pair.harness.server;
+    for (before, owner) in [
+        ("", "first"),
+        (
+            "GRANT USAGE ON a_id_seq TO second; GRANT UPDATE (id) ON b TO second",
+            "first",
+        ),
+        (
+            "SET ROLE first; ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO second; CREATE TABLE c (); RESET ROLE",
+            "third",
+        ),
+    ] {
+        let statements = format!(
+            "{before}; REASSIGN OWNED BY first TO second; REASSIGN OWNED BY second TO {owner}"
+        );
+        source.sql(&statements).await?;
+        pair.replica
+            .until(privileges, &source.value(privileges).await?)
+            .await?;
+        source
+            .until(
+                "SELECT count(*) FROM pgcapture.ddl_state WHERE name = 'second'",
+                "0",
+            )
+            .await?;
+    }
+    let own_grant = "SELECT has_table_privilege('reader', 'a', 'SELECT')";
+    assert_eq!(pair.replica.value(own_grant).await?, "t");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_multirange_type_follows_a_reassignment_on_each_major() -> Result<()> {
     let roles = "CREATE ROLE leaver; CREATE ROLE heir";
     let schema = format!(

@@ -98,3 +98,30 @@ async fn clickhouse_equals_the_source_after_a_dump_and_each_schema_change() -> R
     let read = async || clickhouse.query("SELECT * FROM shop.u").await;
     it.until_equal("SELECT * FROM u WHERE id > 1", read).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clickhouse_follows_changed_types_of_an_idle_table() -> Result<()> {
+    if !ClickHouse::available()? {
+        return Ok(());
+    }
+    let schema = "CREATE TYPE mood AS ENUM ('sad'); CREATE DOMAIN moods AS mood[]; \
+         CREATE TABLE part (m moods); CREATE TYPE whole AS (p part, n int); \
+         CREATE TABLE t (id int PRIMARY KEY, v whole); INSERT INTO t VALUES (1, ROW(ROW('{sad}'), 1))";
+    let (clickhouse, it) = tokio::try_join!(ClickHouse::start(), SinkFixture::start(schema))?;
+    let (url, password) = (clickhouse.url("shop"), it.secret("olap", PASSWORD)?);
+    let add = format!(
+        "sink add olap --to {url} --password {password} --option flush_interval=100ms --dump"
+    );
+    it.node.run(&add).await?;
+    for statement in [
+        "ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'",
+        "ALTER TYPE whole DROP ATTRIBUTE n, ADD ATTRIBUTE note text",
+        "ALTER TABLE part ADD extra int",
+    ] {
+        it.server.sql(statement).await?;
+        let read = async || clickhouse.query("SELECT v FROM shop.t FORMAT TSVRaw").await;
+        it.until_equal("SELECT v FROM t", read).await?;
+        until_settled(&it.node, "olap").await?;
+    }
+    Ok(())
+}

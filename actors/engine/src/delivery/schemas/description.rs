@@ -2,7 +2,7 @@
 //!
 //! The event triggers store this JSON in the change log, so fields may only be added.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pgcapture_proto::pgcapture::{ColumnSchema, TableSchema, table_schema::Origin};
 use serde::{Deserialize, de::IgnoredAny};
@@ -14,6 +14,8 @@ use crate::apply::change::Change;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Recorded {
     pub schemas: Vec<TableSchema>,
+    /// The generated columns that rows are known to have, by table OID and column number.
+    pub published: BTreeSet<(u32, u32)>,
     /// The labels of the enums that the statement altered, by OID.
     pub enums: BTreeMap<u32, Vec<String>>,
     /// The statement may have changed tables that are not in `schemas`.
@@ -40,8 +42,14 @@ impl Recorded {
         if effects.schemas.is_none() && !effects.schemas_incomplete && !is_drop {
             return None;
         }
+        let published = effects.schemas.iter().flatten().flat_map(|table| {
+            let columns = table.columns.iter().filter(|it| it.published == Some(true));
+            columns.map(|column| (table.oid, column.number))
+        });
+        let published = published.collect();
         let tables = effects.schemas.into_iter().flatten();
         Some(Self {
+            published,
             schemas: tables.map(|table| table.into_schema(Origin::Ddl)).collect(),
             enums: effects.enums,
             is_incomplete: effects.schemas_incomplete,
@@ -94,6 +102,7 @@ struct Column {
     enum_labels: Vec<String>,
     not_null: bool,
     generated: bool,
+    published: Option<bool>,
     default_expression: Option<String>,
     existing_rows_value: Option<String>,
     key_position: Option<u32>,
