@@ -11,6 +11,7 @@
 use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
 
 use pgcapture_engine::{
+    codes::source::CONNECTION_LOST,
     codes::source::READER_DIFFERS,
     decode::{cache_guard::CacheGuard, pglogical::Translated, value_format::RequestedFormat},
     log::batch::Batch,
@@ -64,7 +65,7 @@ use crate::{
 const BLOCKED_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Timeout for looking up a table's key, which delays changes while it runs.
-const KEY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+const KEY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The slot is advanced early if it retains the source's WAL limit divided by this value.
 const ADVANCE_LIMIT_DIVISOR: u64 = 8;
@@ -531,9 +532,13 @@ impl SlotReader {
             let mut control = Connection::connect(&self.config, Replication::Off).await?;
             catalog::full_identity_keys(&mut control, relation).await
         };
-        let waited = KEY_LOOKUP_TIMEOUT;
-        let response = timeout(waited, lookup).await;
-        let (until, columns) = response.unwrap_or(Err(PgError::IdleTimeout { waited }))?;
+        let (until, columns) = timeout(KEY_LOOKUP_TIMEOUT, lookup).await.map_err(|_| {
+            let what = format!(
+                "the query for the keys of tables with REPLICA IDENTITY FULL timed out after {} s",
+                KEY_LOOKUP_TIMEOUT.as_secs()
+            );
+            PgError::check(&CONNECTION_LOST, what)
+        })??;
         let until = self.history.position_of_end(until);
         self.keys = Keys { until, columns };
         // Cache an empty entry, so that a table without a key is not queried again.

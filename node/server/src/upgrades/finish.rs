@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use pgcapture_actors::postgres::{Config, upgrade::Database};
+use pgcapture_actors::postgres::{Config, PgError, upgrade::Database};
 use pgcapture_engine::{
     apply::upgrade::listed,
     cluster::{OperatorMessage, Source, UpgradeCommand},
@@ -65,13 +65,17 @@ impl Upgrades {
     /// Fails if a long transaction would interrupt the cleanup of the other database, which cannot be
     /// repeated once the upgrade has ended.
     async fn check_unlocked(&self, pair: &Pair) -> Result<(), SourceError> {
-        let holder = async {
+        let connect = async {
             let config = self.followers.connection_of(&pair.replica)?;
-            let mut other = Database::connect(&config).await?;
-            Ok::<_, SourceError>(other.fence_lock_holder().await?)
+            Ok::<_, SourceError>(Database::connect(&config).await?)
         };
-        // The cleanup itself reports an unreachable database.
-        let Ok(Ok(Some(holder))) = timeout(LOCK_CHECK_TIMEOUT, holder).await else {
+        // The cleanup itself reports a database that it cannot connect to.
+        let Ok(Ok(mut other)) = timeout(LOCK_CHECK_TIMEOUT, connect).await else {
+            return Ok(());
+        };
+        let holder = timeout(LOCK_CHECK_TIMEOUT, other.fence_lock_holder()).await;
+        let waited = LOCK_CHECK_TIMEOUT;
+        let Some(holder) = holder.unwrap_or(Err(PgError::IdleTimeout { waited }))? else {
             return Ok(());
         };
         Err(SourceError::Checks {
