@@ -398,13 +398,13 @@ fn check_order(batch: &Batch, last: Option<Checkpoint>) -> Result<(), LogError> 
 fn removed_error(
     start: Start,
     low_watermark: Checkpoint,
-    floor_time: PgTime,
+    low_watermark_time: PgTime,
     earliest: Checkpoint,
 ) -> Option<LogError> {
     let asked = match start {
         Start::After(checkpoint) if checkpoint < low_watermark => checkpoint.to_string(),
         Start::AtLsn(lsn) if lsn <= low_watermark.lsn => lsn.to_string(),
-        Start::AtTime(time) if time <= floor_time => {
+        Start::AtTime(time) if time <= low_watermark_time => {
             format!("{} µs since 1970", time.unix_micros())
         }
         Start::Earliest | Start::Latest | Start::After(_) | Start::AtLsn(_) | Start::AtTime(_) => {

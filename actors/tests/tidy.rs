@@ -549,7 +549,7 @@ fn each_error_code_is_defined_once_and_in_its_own_family() {
         // R (Raft), because C is for configuration. Sink codes use K, because S is for sources.
         // Manifest codes use F (file).
         let named = match file {
-            "dump.rs" => "existing_rows.rs",
+            "dump.rs" | "dump_source.rs" => "existing_rows.rs",
             "cluster.rs" => "raft.rs",
             "sink.rs" => "k.rs",
             "manifest.rs" => "file.rs",

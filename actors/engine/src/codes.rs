@@ -9,7 +9,7 @@ pub mod config;
 pub mod dump;
 mod error_code;
 
-pub mod existing_rows;
+pub mod dump_source;
 pub mod gateway;
 pub mod initial_copy;
 pub mod log;
@@ -33,7 +33,7 @@ pub fn all() -> impl Iterator<Item = &'static ErrorCode> {
         pulsar::ALL,
         gateway::ALL,
         dump::ALL,
-        existing_rows::ALL,
+        dump_source::ALL,
         apply::ALL,
         initial_copy::ALL,
         verify::ALL,

@@ -143,9 +143,9 @@ impl Writer<'_> {
             self.load_guarded_table(change).await?;
         }
         self.session.run(SAVEPOINT);
-        if let Err(misfit) = self.planner.write_one(change, self.session.statements()) {
+        if let Err(mismatch) = self.planner.write_one(change, self.session.statements()) {
             self.session.run(RELEASE_SAVEPOINT);
-            return Ok(Some(ConflictKind::SchemaMismatch(misfit)));
+            return Ok(Some(ConflictKind::SchemaMismatch(mismatch)));
         }
         let found = match self.session.sync().await {
             Ok(()) => {

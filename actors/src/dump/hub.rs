@@ -273,8 +273,8 @@ impl From<GiveUpReason> for RangeFailure {
 /// every range, not just this one.
 fn is_late(error: &DumpError) -> bool {
     let late = [
-        &codes::existing_rows::REPLICA_LAGGING,
-        &codes::existing_rows::SNAPSHOT_WAITS,
+        &codes::dump_source::REPLICA_LAGGING,
+        &codes::dump_source::SNAPSHOT_WAITS,
     ];
     late.iter().any(|late| late.code == error.error_code.code)
 }

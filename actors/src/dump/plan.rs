@@ -184,7 +184,7 @@ fn rejected(error_code: &'static codes::ErrorCode, message: String) -> DumpError
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_engine::{cluster::TableLayout, codes::existing_rows, dump::Heap};
+    use pgcapture_engine::{cluster::TableLayout, codes::dump_source, dump::Heap};
 
     use super::*;
 
@@ -277,7 +277,7 @@ mod tests {
     #[test]
     fn table_problems_reported_by_the_dump_source_are_propagated() {
         let problem = || DumpError {
-            error_code: &existing_rows::NO_SELECT,
+            error_code: &dump_source::NO_SELECT,
             message: "the role may not read table public.secret".to_owned(),
             retry_policy: RangeRetryPolicy::Fail,
         };

@@ -110,7 +110,7 @@ impl PostgresReader {
         }
         let config = self.configs.config(&target.replica);
         let config = config.map_err(|what| DumpError {
-            error_code: &codes::existing_rows::REPLICA_UNREACHABLE,
+            error_code: &codes::dump_source::REPLICA_UNREACHABLE,
             message: format!("replica \"{name}\": {what}"),
             retry_policy: RangeRetryPolicy::Retry,
         })?;
@@ -138,7 +138,7 @@ impl PostgresReader {
     /// Drops the pool of an unreachable dump source, so that the next attempt reads the secret
     /// again.
     fn forget(&self, target: &ReadTarget, error: &DumpError) {
-        if error.error_code.code == codes::existing_rows::REPLICA_UNREACHABLE.code {
+        if error.error_code.code == codes::dump_source::REPLICA_UNREACHABLE.code {
             self.release(&target.replica.name);
         }
     }

@@ -240,7 +240,7 @@ fn has_active_dump(state: &State, source: &str) -> bool {
 
 fn health_timeout_error() -> DumpError {
     DumpError {
-        error_code: &codes::existing_rows::REPLICA_UNREACHABLE,
+        error_code: &codes::dump_source::REPLICA_UNREACHABLE,
         message: format!(
             "the replica's health check timed out after {} s",
             HEALTH_TIMEOUT.as_secs()

@@ -258,12 +258,12 @@ impl EmbeddedLog {
         if let Some(low_watermark) = oldest.previous {
             let earliest = self.extent().earliest.unwrap_or(low_watermark);
             // After a reset, the removed entries are only known to be older than the reset.
-            let floor_time = if oldest.is_reset {
+            let low_watermark_time = if oldest.is_reset {
                 oldest.created
             } else {
                 oldest.commit_time
             };
-            if let Some(error) = removed_error(start, low_watermark, floor_time, earliest) {
+            if let Some(error) = removed_error(start, low_watermark, low_watermark_time, earliest) {
                 return Err(error);
             }
         }

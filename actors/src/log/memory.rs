@@ -179,9 +179,9 @@ impl ChangeLog for MemoryLog {
             Start::AtLsn(lsn) => Skip::before_lsn(lsn),
             Start::AtTime(time) => Skip::Before(time),
         };
-        if let Some((low_watermark, floor_time)) = state.last_removed {
+        if let Some((low_watermark, low_watermark_time)) = state.last_removed {
             let earliest = state.earliest().unwrap_or(low_watermark);
-            if let Some(error) = removed_error(start, low_watermark, floor_time, earliest) {
+            if let Some(error) = removed_error(start, low_watermark, low_watermark_time, earliest) {
                 return Err(error);
             }
         }

@@ -13,7 +13,7 @@
 mod calls;
 
 use pgcapture_engine::{
-    codes::existing_rows::OWNER_CODE, dump::TableName, tables::coverage::sql_name,
+    codes::dump_source::OWNER_CODE, dump::TableName, tables::coverage::sql_name,
 };
 
 use super::{Connection, PgError, Row, connection::wire::Wire, quote_literal};

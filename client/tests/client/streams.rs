@@ -3,7 +3,7 @@
 mod common;
 mod debounce;
 mod dump;
-mod existing_rows;
+mod dump_rows;
 mod handlers;
 mod reconnect;
 mod stream;

@@ -485,10 +485,10 @@ impl Schedule {
     pub fn next_due(&self, now: Duration) -> Option<Duration> {
         let jobs = self.jobs.values().filter(|job| job.is_active());
         let of_jobs = jobs.flat_map(|job| job.due_times());
-        let of_errands = self.effects.iter().map(|order| order.due);
+        let of_effects = self.effects.iter().map(|order| order.due);
         let of_replicas = self.replicas.values();
         let of_replicas = of_replicas.filter_map(|entry| entry.rates.available_at());
-        let all = of_jobs.chain(of_errands).chain(of_replicas);
+        let all = of_jobs.chain(of_effects).chain(of_replicas);
         all.filter(|due| *due > now).min()
     }
 

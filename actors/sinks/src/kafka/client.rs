@@ -39,7 +39,7 @@ pub(super) const NO_EVENT: usize = usize::MAX;
 
 /// Records of one topic that were not delivered, for the same reason.
 #[derive(Debug)]
-pub(super) struct Refusal {
+pub(super) struct DeliveryFailure {
     pub(super) code: Code,
     pub(super) topic: String,
     /// The event of the first record.
@@ -53,7 +53,7 @@ pub(super) struct Refusal {
 struct Observed {
     cause: Option<SinkError>,
     are_brokers_down: bool,
-    refusal: Option<Refusal>,
+    undelivered: Option<DeliveryFailure>,
 }
 
 pub(super) struct Context {
@@ -82,11 +82,11 @@ impl Context {
     }
 
     pub(super) fn has_refusal(&self) -> bool {
-        self.observed().refusal.is_some()
+        self.observed().undelivered.is_some()
     }
 
-    pub(super) fn take_refusal(&self) -> Option<Refusal> {
-        mem::take(&mut self.observed().refusal)
+    pub(super) fn take_delivery_failure(&self) -> Option<DeliveryFailure> {
+        mem::take(&mut self.observed().undelivered)
     }
 
     pub(super) fn check_stop(&self) -> Result<(), SinkError> {
@@ -188,7 +188,7 @@ impl ProducerContext for Context {
             return;
         };
         let (code, bytes) = (code_of(error), record.key_len() + record.payload_len());
-        // One refusal makes librdkafka fail the other records of the transaction too.
+        // One delivery failure makes librdkafka fail the other records of the transaction too.
         let rank = |code: Code, index: usize| {
             let is_specific = errors::classify(code).code != sink::UNAVAILABLE.code;
             (
@@ -198,14 +198,14 @@ impl ProducerContext for Context {
                 index != NO_EVENT,
             )
         };
-        match &mut self.observed().refusal {
+        match &mut self.observed().undelivered {
             Some(known) if known.code == code && known.topic == record.topic() => {
                 known.count += 1;
                 known.bytes += bytes;
             }
             Some(known) if rank(known.code, known.index) >= rank(code, index) => {}
-            refusal => {
-                *refusal = Some(Refusal {
+            undelivered => {
+                *undelivered = Some(DeliveryFailure {
                     code,
                     topic: record.topic().to_owned(),
                     index,

@@ -14,7 +14,7 @@ use rdkafka::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    client::{Context, RETRY_DELAY, Refusal},
+    client::{Context, DeliveryFailure, RETRY_DELAY},
     cluster::Topic,
     config::Config,
     errors::{self, PURGED, SEQUENCE_GAP},
@@ -41,7 +41,7 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) enum Failure {
     /// No record is in flight, so the transaction can be aborted.
-    Refused(Refusal),
+    Refused(DeliveryFailure),
     Failed(SinkError),
 }
 
@@ -106,10 +106,10 @@ impl Producer {
     }
 
     /// Makes a topic's batches at most half as large as those that a broker has refused.
-    pub(super) fn shrink_batches(&mut self, refusal: &Refusal) {
-        let window = self.windows.get(&refusal.topic);
+    pub(super) fn shrink_batches(&mut self, undelivered: &DeliveryFailure) {
+        let window = self.windows.get(&undelivered.topic);
         let current = window.map_or(BATCH_BYTES, |window| window.bytes_max);
-        self.set_window(&refusal.topic, current.min(refusal.bytes) / 2);
+        self.set_window(&undelivered.topic, current.min(undelivered.bytes) / 2);
     }
 
     fn set_window(&mut self, topic: &str, bytes_max: usize) {
@@ -154,7 +154,7 @@ impl Producer {
             };
             let action = format!("write to the topic {topic}");
             if errors::code_of(&error) != Code::QueueFull {
-                // The error may only be the result of an earlier refusal.
+                // The error may only be the result of an earlier delivery failure.
                 self.flush()?;
                 return Err(self.explain(errors::convert(&action, &error)).into());
             }
@@ -177,36 +177,36 @@ impl Producer {
         self.drain()?;
         let abort = |timeout| self.inner.abort_transaction(timeout);
         self.retry("abort a transaction", abort)?;
-        self.inner.context().take_refusal();
+        self.inner.context().take_delivery_failure();
         self.is_in_transaction = false;
         Ok(())
     }
 
-    /// Converts a refusal that another attempt cannot avoid.
-    pub(super) fn to_error(&self, refusal: &Refusal) -> SinkError {
-        let action = format!("write to the topic {}", refusal.topic);
-        self.explain(match self.abort_cause(refusal) {
+    /// Converts a delivery failure that another attempt cannot avoid.
+    pub(super) fn to_error(&self, undelivered: &DeliveryFailure) -> SinkError {
+        let action = format!("write to the topic {}", undelivered.topic);
+        self.explain(match self.abort_cause(undelivered) {
             Some(cause) => errors::convert(&format!("{action} or another in its batch"), &cause),
-            None => errors::from_code(&action, refusal.code),
+            None => errors::from_code(&action, undelivered.code),
         })
     }
 
-    pub(super) fn is_sequence_gap(&self, refusal: &Refusal) -> bool {
-        let cause = self.abort_cause(refusal);
-        SEQUENCE_GAP.contains(&cause.as_ref().map_or(refusal.code, errors::code_of))
+    pub(super) fn is_sequence_gap(&self, undelivered: &DeliveryFailure) -> bool {
+        let cause = self.abort_cause(undelivered);
+        SEQUENCE_GAP.contains(&cause.as_ref().map_or(undelivered.code, errors::code_of))
     }
 
     /// Returns why librdkafka has purged records. Inside a transaction, a second `begin` has no
     /// effect and returns the transaction's error.
-    fn abort_cause(&self, refusal: &Refusal) -> Option<KafkaError> {
-        let is_purged = PURGED.contains(&refusal.code);
+    fn abort_cause(&self, undelivered: &DeliveryFailure) -> Option<KafkaError> {
+        let is_purged = PURGED.contains(&undelivered.code);
         is_purged.then(|| self.inner.begin_transaction().err())?
     }
 
     fn flush(&self) -> Result<(), Failure> {
         self.drain()?;
-        match self.inner.context().take_refusal() {
-            Some(refusal) => Err(Failure::Refused(refusal)),
+        match self.inner.context().take_delivery_failure() {
+            Some(undelivered) => Err(Failure::Refused(undelivered)),
             None => Ok(()),
         }
     }
@@ -214,7 +214,7 @@ impl Producer {
     fn drain(&self) -> Result<(), SinkError> {
         let (since, mut is_purged) = (Instant::now(), false);
         while self.inner.in_flight_count() > 0 {
-            // After a refusal, librdkafka holds back the other records until they time out.
+            // After a delivery failure, librdkafka holds back the other records until they time out.
             if !is_purged && self.inner.context().has_refusal() {
                 self.inner.purge(PurgeConfig::default().queue());
                 is_purged = true;

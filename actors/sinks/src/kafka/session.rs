@@ -17,7 +17,7 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    client::{NO_EVENT, Refusal},
+    client::{DeliveryFailure, NO_EVENT},
     cluster::{Cluster, Topic},
     config::Config,
     errors::TOO_LARGE,
@@ -165,7 +165,7 @@ impl Session {
                     return Ok(rejected);
                 }
                 Ok(rejected) => rejected,
-                Err(Failure::Refused(refusal)) => self.learn_from(&refusal, events)?,
+                Err(Failure::Refused(undelivered)) => self.learn_from(&undelivered, events)?,
                 Err(Failure::Failed(error)) => return Err(error),
             };
             self.producer.abort()?;
@@ -186,24 +186,31 @@ impl Session {
         self.transact(self.position, &[], send).map(drop)
     }
 
-    /// Handles a refusal that is due to a topic setting which has changed or cannot be read.
+    /// Handles a delivery failure that is due to a topic setting which has changed or cannot be read.
     /// Returns no rejection if another attempt can succeed.
-    fn learn_from(&mut self, refusal: &Refusal, events: &[Event]) -> Result<Rejections, SinkError> {
-        if self.producer.is_sequence_gap(refusal) {
+    fn learn_from(
+        &mut self,
+        undelivered: &DeliveryFailure,
+        events: &[Event],
+    ) -> Result<Rejections, SinkError> {
+        if self.producer.is_sequence_gap(undelivered) {
             return Ok(Vec::new());
         }
-        let event = events.get(refusal.index);
-        let is_too_large = TOO_LARGE.contains(&refusal.code);
+        let event = events.get(undelivered.index);
+        let is_too_large = TOO_LARGE.contains(&undelivered.code);
         // A broker refuses a whole record batch, so only a lone record is known to be too large.
-        if is_too_large && refusal.count > 1 {
-            self.producer.shrink_batches(refusal);
+        if is_too_large && undelivered.count > 1 {
+            self.producer.shrink_batches(undelivered);
             return Ok(Vec::new());
         }
         if is_too_large && event.is_some() {
-            let limit = format!("max.message.bytes of the topic {}", refusal.topic);
-            return Ok(vec![(refusal.index, too_large(refusal.bytes, &limit))]);
+            let limit = format!("max.message.bytes of the topic {}", undelivered.topic);
+            return Ok(vec![(
+                undelivered.index,
+                too_large(undelivered.bytes, &limit),
+            )]);
         }
-        if refusal.code == Code::InvalidRecord
+        if undelivered.code == Code::InvalidRecord
             && let Some(route) = event.map(route)
             && let Some(topic) = self.routes.get(route).filter(|it| !it.is_compacted)
         {
@@ -214,7 +221,7 @@ impl Session {
             self.routes.insert(route, topic);
             return Ok(Vec::new());
         }
-        Err(self.producer.to_error(refusal))
+        Err(self.producer.to_error(undelivered))
     }
 
     /// Comes first, so that one request can register all partitions of a small transaction.

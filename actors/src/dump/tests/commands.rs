@@ -1,6 +1,6 @@
 //! Tests for operator commands on dumps, and for their rejections.
 
-use pgcapture_engine::codes::existing_rows;
+use pgcapture_engine::codes::dump_source;
 
 use super::*;
 
@@ -89,7 +89,7 @@ async fn an_invalid_dump_request_is_rejected_with_its_code() {
             assert_eq!(rejection_code(&node, request).await, code);
         }
         let missing = DumpError {
-            error_code: &existing_rows::TABLE_MISSING,
+            error_code: &dump_source::TABLE_MISSING,
             message: "table public.nope does not exist".to_owned(),
             retry_policy: RangeRetryPolicy::Fail,
         };
@@ -108,7 +108,7 @@ async fn another_replica_is_tried_when_one_is_unreachable() {
     on_local_set(async {
         let node = Node::start(24, &["r1", "r2"]).await;
         let unreachable = || DumpError {
-            error_code: &existing_rows::REPLICA_UNREACHABLE,
+            error_code: &dump_source::REPLICA_UNREACHABLE,
             message: "no route".to_owned(),
             retry_policy: RangeRetryPolicy::Retry,
         };

@@ -3,7 +3,7 @@
 use futures_util::FutureExt as _;
 use pgcapture_engine::{
     cluster::Command,
-    codes::{ErrorCode, existing_rows},
+    codes::{ErrorCode, dump_source},
     dump::{ReplicaFacts, ReplicaHealth},
 };
 
@@ -18,11 +18,11 @@ fn error(error_code: &'static ErrorCode, retry_policy: RangeRetryPolicy) -> Dump
 }
 
 fn cancelled() -> DumpError {
-    error(&existing_rows::READ_CANCELLED, RangeRetryPolicy::Retry)
+    error(&dump_source::READ_CANCELLED, RangeRetryPolicy::Retry)
 }
 
 fn rewritten() -> DumpError {
-    error(&existing_rows::TABLE_REWRITTEN, RangeRetryPolicy::Replan)
+    error(&dump_source::TABLE_REWRITTEN, RangeRetryPolicy::Replan)
 }
 
 /// Serves a dump whose first ranges hit `faults`. Returns the node and the dump's id after the dump
@@ -100,7 +100,7 @@ async fn a_recurring_failure_fails_the_table_after_the_retry_limit() {
 #[tokio::test(start_paused = true)]
 async fn a_permanent_failure_fails_the_table_immediately() {
     on_local_set(async {
-        let fault = error(&existing_rows::NO_SELECT, RangeRetryPolicy::Fail);
+        let fault = error(&dump_source::NO_SELECT, RangeRetryPolicy::Fail);
         let (node, id) = served_with(vec![Fault::Open(fault)]).await;
         assert_eq!(node.state_of(id), DumpState::Failed);
         assert_eq!(failure_code(&node, id), "PGC-E28");
@@ -130,7 +130,7 @@ async fn a_rewritten_table_is_replanned_and_read_in_full() {
 #[tokio::test(start_paused = true)]
 async fn a_dropped_table_fails_with_a_specific_error_code() {
     on_local_set(async {
-        let missing = || error(&existing_rows::TABLE_MISSING, RangeRetryPolicy::Fail);
+        let missing = || error(&dump_source::TABLE_MISSING, RangeRetryPolicy::Fail);
         for (found, problems, code) in [
             (vec![], vec![missing()], "PGC-E25"),
             (vec![script::resolved_table(9, 9, 5)], vec![], "PGC-E09"),
@@ -164,7 +164,7 @@ async fn replanning_waits_for_a_reachable_replica() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;
         let id = node.create().await;
-        let unreachable = error(&existing_rows::REPLICA_UNREACHABLE, RangeRetryPolicy::Retry);
+        let unreachable = error(&dump_source::REPLICA_UNREACHABLE, RangeRetryPolicy::Retry);
         let key = "r1".to_owned();
         node.script
             .lookup_errors
@@ -312,7 +312,7 @@ async fn a_lagging_or_unusable_replica_is_skipped_and_the_reason_is_reported() {
         node.create().await;
         node.pull().await;
         let lag = Duration::from_secs(40);
-        let promoted = || error(&existing_rows::NOT_A_STANDBY, RangeRetryPolicy::Retry);
+        let promoted = || error(&dump_source::NOT_A_STANDBY, RangeRetryPolicy::Retry);
         let behind = ReplicaFacts {
             lag,
             ..ReplicaFacts::default()

@@ -54,8 +54,8 @@ impl End {
     /// Combines this end with one from the state topic or from the node's notes.
     pub(super) fn with_saved(mut self, saved: &Self) -> Self {
         let epoch = self.tail.epoch.max(saved.tail.epoch);
-        let saved_floor = saved.last_removed.map(|(low_watermark, _)| low_watermark);
-        match end_source(self.tail.last, saved.tail.last, saved_floor) {
+        let saved_last_removed = saved.last_removed.map(|(low_watermark, _)| low_watermark);
+        match end_source(self.tail.last, saved.tail.last, saved_last_removed) {
             EndSource::Topic => {}
             EndSource::Both => {
                 self.tail.resume_lsn = self.tail.resume_lsn.max(saved.tail.resume_lsn);

@@ -3,8 +3,7 @@
 use pgcapture_engine::{
     apply::upgrade::listed,
     codes::{
-        ErrorCode, apply as apply_codes, existing_rows, initial_copy as codes,
-        source as source_codes,
+        ErrorCode, apply as apply_codes, dump_source, initial_copy as codes, source as source_codes,
     },
     tables::coverage::sql_name,
 };
@@ -120,7 +119,7 @@ pub async fn preflight(
         let name = sql_name(&table.name);
         if plan.unreadable.contains(&name) {
             let text = format!("the source's role may not read {name}");
-            findings.push(Finding::failed(&existing_rows::NO_SELECT, text));
+            findings.push(Finding::failed(&dump_source::NO_SELECT, text));
         }
     }
     let tables = Vec::from_iter(plan.tables.iter().map(|table| table.oid));

@@ -10,7 +10,7 @@ use std::{
 };
 
 use pgcapture_engine::{
-    checkpoint::Checkpoint, codes::existing_rows::LOGICAL_REPLICA, dump::TableName, lsn::Lsn,
+    checkpoint::Checkpoint, codes::dump_source::LOGICAL_REPLICA, dump::TableName, lsn::Lsn,
     tables::pattern::TablePattern,
 };
 

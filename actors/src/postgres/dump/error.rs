@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pgcapture_engine::{
-    codes::{ErrorCode, dump as dump_codes, existing_rows as codes, source as source_codes},
+    codes::{ErrorCode, dump as dump_codes, dump_source as codes, source as source_codes},
     dump::TableName,
     lsn::Lsn,
 };

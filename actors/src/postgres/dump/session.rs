@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use pgcapture_engine::{codes::existing_rows::LOGICAL_REPLICA, dump::DumpId, lsn::Lsn};
+use pgcapture_engine::{codes::dump_source::LOGICAL_REPLICA, dump::DumpId, lsn::Lsn};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::Instant,

@@ -3,7 +3,7 @@
 use std::{fmt::Display, time::Duration};
 
 use pgcapture_actors::dump::{DumpError, RangeRetryPolicy};
-use pgcapture_engine::codes::existing_rows::EXTERNAL_FAILED;
+use pgcapture_engine::codes::dump_source::EXTERNAL_FAILED;
 use tonic::transport::{Channel, Endpoint};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgcapture_engine::{backoff::Backoff, codes::existing_rows::EXTERNAL_FAILED};
+use pgcapture_engine::{backoff::Backoff, codes::dump_source::EXTERNAL_FAILED};
 use pgcapture_proto::pgcapture::{
     DumpInfoRequest, db_log_controller_client::DbLogControllerClient,
 };

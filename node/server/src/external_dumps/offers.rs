@@ -7,7 +7,7 @@ use std::{
 
 use pgcapture_actors::dump::{DumpError, RangeRetryPolicy, RangeTicket};
 use pgcapture_engine::{
-    codes::existing_rows::EXTERNAL_FAILED,
+    codes::dump_source::EXTERNAL_FAILED,
     dump::{DumpId, Extent, Heap, PageRange, TableName},
     lsn::Lsn,
 };

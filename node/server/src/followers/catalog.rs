@@ -5,7 +5,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use pgcapture_actors::postgres::dump::SourceCatalog;
 use pgcapture_engine::{
-    backoff::Backoff, cluster::Follower, codes::existing_rows::REPLICA_UNREACHABLE,
+    backoff::Backoff, cluster::Follower, codes::dump_source::REPLICA_UNREACHABLE,
 };
 use tokio::time::{Instant, sleep, timeout};
 

@@ -11,7 +11,7 @@ use pgcapture_actors::{
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
     cluster::{Replica, ReplicaKind, Source},
-    codes::existing_rows as codes,
+    codes::dump_source as codes,
 };
 
 use crate::sources::SourcePlan;

@@ -232,7 +232,7 @@ impl AgentService {
             }
             (None, _) => {
                 let what = format!("table {table} does not exist");
-                Err(reject(&codes::existing_rows::TABLE_MISSING, what))
+                Err(reject(&codes::dump_source::TABLE_MISSING, what))
             }
         }
     }
@@ -287,7 +287,7 @@ fn allowed_sources<'a>(
 }
 
 fn is_missing(error: &DumpError) -> bool {
-    error.error_code.code == codes::existing_rows::TABLE_MISSING.code
+    error.error_code.code == codes::dump_source::TABLE_MISSING.code
 }
 
 fn ambiguous(sources: &[&Source], table: &TableName) -> Status {

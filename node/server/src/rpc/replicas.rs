@@ -496,7 +496,7 @@ fn diagnostic(health: &ReplicaHealth) -> Option<Trouble> {
     let (code, text) = match health {
         ReplicaHealth::Unknown | ReplicaHealth::Ready { .. } => return None,
         ReplicaHealth::Lagging { lag } => (
-            codes::existing_rows::REPLICA_LAGGING.code,
+            codes::dump_source::REPLICA_LAGGING.code,
             format!("{:.1} s behind", lag.as_secs_f64()),
         ),
         ReplicaHealth::Busy { what, .. } => ("", format!("its own workload has priority: {what}")),

@@ -270,7 +270,7 @@ impl Host for NodeHost {
         let started = timeout(START_DUMP_TIMEOUT, Box::pin(self.replace_dump(tables))).await;
         let started = started.unwrap_or_else(|_| {
             let text = format!("the dump was not planned within {START_DUMP_TIMEOUT:?}");
-            Err(failure(&codes::existing_rows::REPLICA_UNREACHABLE, text))
+            Err(failure(&codes::dump_source::REPLICA_UNREACHABLE, text))
         });
         started.map_err(|error| quote(&sink::STALE, &error))
     }

@@ -1,6 +1,6 @@
 //! The admin API for dumps.
 
-use pgcapture_engine::codes::existing_rows;
+use pgcapture_engine::codes::dump_source;
 use pgcapture_harness::TIMEOUT;
 use pgcapture_proto::admin::v1::{
     CancelDumpRequest, Dump, ListDumpsRequest, PageRange, PauseDumpRequest, ResumeDumpRequest,
@@ -202,12 +202,12 @@ fn bad_requests() -> Vec<(StartDumpRequest, Code, &'static str)> {
         (
             with(&["public.nope"]),
             Code::NotFound,
-            existing_rows::TABLE_MISSING.title,
+            dump_source::TABLE_MISSING.title,
         ),
         (
             with(&["public.v"]),
             Code::InvalidArgument,
-            existing_rows::NO_HEAP.title,
+            dump_source::NO_HEAP.title,
         ),
         (
             StartDumpRequest {

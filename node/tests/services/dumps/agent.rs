@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
-use pgcapture_engine::codes::existing_rows;
+use pgcapture_engine::codes::dump_source;
 use pgcapture_node::rpc::agent::SOURCE_KEY;
 use pgcapture_proto::pgcapture::{AgentConfigRequest, AgentDumpRequest, Change, DumpInfoResponse};
 use tonic::{Code, Request, Status};
@@ -100,7 +100,7 @@ fn each_rejection_keeps_its_legacy_status_code() {
             node.refused(dump_request("parts", 0, 9, 0)).await,
             Code::InvalidArgument
         );
-        let unreachable = &existing_rows::REPLICA_UNREACHABLE;
+        let unreachable = &dump_source::REPLICA_UNREACHABLE;
         node.reader
             .failures
             .lock()

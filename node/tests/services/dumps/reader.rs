@@ -12,7 +12,7 @@ use pgcapture_actors::dump::{
 };
 use pgcapture_engine::{
     cluster::TableLayout,
-    codes::{ErrorCode, existing_rows},
+    codes::{ErrorCode, dump_source},
     dump::{Extent, Heap, PageRange, ReplicaFacts, TableName},
     lsn::Lsn,
 };
@@ -99,8 +99,8 @@ impl RowReader for ScriptedReader {
                     found.tables.push(table("parts_1", "parts"));
                     found.tables.push(table("parts_2", "parts"));
                 }
-                "public.v" => found.problems.push(failure(&existing_rows::NO_HEAP)),
-                _ => found.problems.push(failure(&existing_rows::TABLE_MISSING)),
+                "public.v" => found.problems.push(failure(&dump_source::NO_HEAP)),
+                _ => found.problems.push(failure(&dump_source::TABLE_MISSING)),
             }
         }
         Ok(found)
@@ -117,7 +117,7 @@ impl RowReader for ScriptedReader {
         }
         let at = Lsn(self.at.load(Ordering::SeqCst));
         if at < order.at_least {
-            return Err(failure(&existing_rows::REPLICA_LAGGING));
+            return Err(failure(&dump_source::REPLICA_LAGGING));
         }
         let pages = match order.extent {
             Extent::Pages(pages) => pages,

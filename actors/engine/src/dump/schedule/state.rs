@@ -394,9 +394,9 @@ impl Job {
         }
     }
 
-    pub(super) fn set_pending_effect(&mut self, table: u32, has_errand: bool) {
+    pub(super) fn set_pending_effect(&mut self, table: u32, is_pending: bool) {
         if let Some(entry) = self.table_state_mut(table) {
-            entry.has_pending_effect = has_errand;
+            entry.has_pending_effect = is_pending;
         }
     }
 
