@@ -41,6 +41,13 @@ impl<'a> RawArray<'a> {
         out.extend_from_slice(self.bounds);
     }
 
+    /// Returns whether the array is empty, or has one dimension that starts at index 1.
+    #[inline]
+    #[must_use]
+    pub const fn is_list(&self) -> bool {
+        matches!(self.bounds, [] | [_, _, _, _, 0, 0, 0, 1])
+    }
+
     /// Returns the length of each dimension, or `None` for a negative length.
     pub fn lengths(&self) -> impl Iterator<Item = Option<usize>> + use<'a> {
         self.bounds.as_chunks().0.iter().map(length)

@@ -60,7 +60,7 @@ impl<'a> Numeric<'a> {
     pub(crate) fn normalized(bytes: &'a [u8]) -> Option<Self> {
         let mut numeric = Self::parse(bytes.as_chunks::<2>().0.as_flattened()).ok()?;
         i16::try_from(numeric.digits.len()).ok()?;
-        if matches!(numeric.sign, POSITIVE | NEGATIVE) {
+        if numeric.is_finite() {
             i16::try_from(numeric.scale).ok()?;
         }
         while numeric.weight > 0 && numeric.digits.first().is_none_or(|it| *it == [0; 2]) {
@@ -72,11 +72,54 @@ impl<'a> Numeric<'a> {
 
     /// Returns an upper bound of the text's length, which is exact to within a few bytes.
     pub(crate) fn text_bytes_max(&self) -> usize {
-        if !matches!(self.sign, POSITIVE | NEGATIVE) {
+        if !self.is_finite() {
             return "-Infinity".len();
         }
         let whole = usize::try_from(self.weight).map_or(1, |weight| 4 * (weight + 1));
         whole + usize::from(self.scale) + "-.".len()
+    }
+
+    #[must_use]
+    pub const fn is_finite(&self) -> bool {
+        matches!(self.sign, POSITIVE | NEGATIVE)
+    }
+
+    /// Returns `self * 10^scale` in two's complement, least significant limb first, if that is an
+    /// integer of at most `precision` digits. `precision` must not exceed 76.
+    #[inline]
+    #[must_use]
+    pub fn unscaled(&self, precision: u32, scale: u32) -> Option<[u64; 4]> {
+        if !self.is_finite() {
+            return None;
+        }
+        let mut limbs = [0; 4];
+        // The decimal places of the result that are not yet in `limbs`.
+        let mut places = 4 * (i32::from(self.weight) + 1) + scale.cast_signed();
+        for digit in self
+            .digits
+            .iter()
+            .map(|it| u64::from(u16::from_be_bytes(*it)))
+        {
+            let taken = places.clamp(0, 4).cast_unsigned();
+            let cut = 10_u64.pow(4 - taken);
+            let length = digit
+                .checked_ilog10()
+                .map(|log| log.cast_signed() + 1 + places - 4);
+            if digit % cut != 0 || length > Some(precision.cast_signed()) {
+                return None;
+            }
+            multiply_add(&mut limbs, 10_u64.pow(taken), digit / cut);
+            places -= 4;
+        }
+        while places > 0 && limbs != [0; 4] {
+            multiply_add(&mut limbs, 10_u64.pow(places.min(19).cast_unsigned()), 0);
+            places -= 19;
+        }
+        if self.sign == NEGATIVE {
+            limbs = limbs.map(|limb| !limb);
+            multiply_add(&mut limbs, 1, 1);
+        }
+        Some(limbs)
     }
 
     /// Appends the number with all its digits, as PostgreSQL prints it.
@@ -93,6 +136,14 @@ impl<'a> Numeric<'a> {
         write_decimal(self.weight, self.scale, 3, digit, |byte| {
             out.push(byte.into());
         });
+    }
+}
+
+#[inline]
+fn multiply_add(limbs: &mut [u64; 4], factor: u64, mut carry: u64) {
+    for limb in limbs {
+        let product = u128::from(*limb) * u128::from(factor) + u128::from(carry);
+        (*limb, carry) = (product as u64, (product >> 64) as u64);
     }
 }
 

@@ -3,16 +3,16 @@
 use std::ops::RangeInclusive;
 
 use pgcapture_engine::sink::{cells::Cell, table::Column};
-use pgcapture_values::{Types, Value, array::RawArray, calendar::DAY_MICROS, from_text, text};
+use pgcapture_values::{
+    Types, Value,
+    array::RawArray,
+    calendar::{DAY_MICROS, UNIX_TO_POSTGRES_DAYS},
+    from_text,
+    numeric::Numeric,
+    text,
+};
 
 use super::types::{Scalar, Type, put_length, put_string};
-
-/// Days from 1970-01-01, ClickHouse's epoch, to 2000-01-01, PostgreSQL's.
-const EPOCH_DAYS: i64 = 10_957;
-
-/// The values of the sign field of a finite `numeric`.
-const POSITIVE: u16 = 0;
-const NEGATIVE: u16 = 0x4000;
 
 /// The dates that a server handles correctly. It stores others, but shows them as different dates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,13 +105,13 @@ impl ValueEncoder {
                 out.extend_from_slice(low.ok_or(MALFORMED)?);
             }
             Scalar::Date => {
-                let days = i64::from(i32::from_be_bytes(fixed(bytes)?)) + EPOCH_DAYS;
+                let days = i64::from(i32::from_be_bytes(fixed(bytes)?)) + UNIX_TO_POSTGRES_DAYS;
                 self.check_date(days)?;
                 out.extend_from_slice(&(days as i32).to_le_bytes());
             }
             Scalar::Timestamp => {
-                let micros =
-                    i64::from_be_bytes(fixed(bytes)?).saturating_add(EPOCH_DAYS * DAY_MICROS);
+                let micros = i64::from_be_bytes(fixed(bytes)?)
+                    .saturating_add(UNIX_TO_POSTGRES_DAYS * DAY_MICROS);
                 self.check_date(micros.div_euclid(DAY_MICROS))?;
                 out.extend_from_slice(&micros.to_le_bytes());
             }
@@ -146,7 +146,7 @@ impl ValueEncoder {
         out: &mut Vec<u8>,
     ) -> Result<(), Unfit> {
         let array = RawArray::split(bytes).ok_or(MALFORMED)?;
-        if !matches!(array.bounds, [] | [_, _, _, _, 0, 0, 0, 1]) {
+        if !array.is_list() {
             return Err(IRREGULAR_ARRAY);
         }
         put_length(array.elements().count(), out);
@@ -210,45 +210,11 @@ fn fixed<const N: usize>(bytes: &[u8]) -> Result<[u8; N], Unfit> {
 
 /// Converts a `numeric` to `value * 10^scale` in two's complement, least significant limb first.
 fn decimal(bytes: &[u8], precision: u32, scale: u32) -> Result<[u64; 4], Unfit> {
-    let ([_, weight, sign, _, digits @ ..], []) = bytes.as_chunks::<2>() else {
-        return Err(MALFORMED);
-    };
-    let sign = u16::from_be_bytes(*sign);
-    if !matches!(sign, POSITIVE | NEGATIVE) {
+    let number = Numeric::parse(bytes).map_err(|_| MALFORMED)?;
+    if !number.is_finite() {
         return Err("NaN or an infinite number");
     }
-    let mut limbs = [0; 4];
-    // The decimal places of the result that are not yet in `limbs`.
-    let mut places = 4 * (i32::from(i16::from_be_bytes(*weight)) + 1) + scale.cast_signed();
-    for digit in digits.iter().map(|it| u64::from(u16::from_be_bytes(*it))) {
-        let taken = places.clamp(0, 4).cast_unsigned();
-        let cut = 10_u64.pow(4 - taken);
-        let length = digit
-            .checked_ilog10()
-            .map(|log| log.cast_signed() + 1 + places - 4);
-        if digit % cut != 0 || length > Some(precision.cast_signed()) {
-            return Err(TOO_MANY_DIGITS);
-        }
-        multiply_add(&mut limbs, 10_u64.pow(taken), digit / cut);
-        places -= 4;
-    }
-    while places > 0 && limbs != [0; 4] {
-        multiply_add(&mut limbs, 10_u64.pow(places.min(19).cast_unsigned()), 0);
-        places -= 19;
-    }
-    if sign == NEGATIVE {
-        limbs = limbs.map(|limb| !limb);
-        multiply_add(&mut limbs, 1, 1);
-    }
-    Ok(limbs)
-}
-
-#[inline]
-fn multiply_add(limbs: &mut [u64; 4], factor: u64, mut carry: u64) {
-    for limb in limbs {
-        let product = u128::from(*limb) * u128::from(factor) + u128::from(carry);
-        (*limb, carry) = (product as u64, (product >> 64) as u64);
-    }
+    number.unscaled(precision, scale).ok_or(TOO_MANY_DIGITS)
 }
 
 #[cfg(test)]

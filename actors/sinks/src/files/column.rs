@@ -56,27 +56,6 @@ pub(super) struct ColumnData {
     binary: Vec<u8>,
 }
 
-/// Returns a number times 10^`scale`, if that is an integer of at most `precision` digits.
-fn unscaled(number: &str, precision: u8, scale: u8) -> Option<i128> {
-    let digits = number.trim_start_matches('-');
-    let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-    let fraction = fraction.trim_end_matches('0');
-    let padding = usize::from(scale).checked_sub(fraction.len())?;
-    let mut value = 0_u128;
-    for digit in whole.chars().chain(fraction.chars()) {
-        value = value.checked_mul(10)?;
-        value = value.checked_add(digit.to_digit(10)?.into())?;
-    }
-    let value = value.checked_mul(10_u128.checked_pow(padding.try_into().ok()?)?)?;
-    let value = Some(value).filter(|it| *it < 10_u128.pow(precision.into()))?;
-    let value = i128::try_from(value).ok()?;
-    Some(if number.starts_with('-') {
-        -value
-    } else {
-        value
-    })
-}
-
 fn unix_days(days: i32) -> Option<i32> {
     let shifted = i32::try_from(i64::from(days) + UNIX_TO_POSTGRES_DAYS).ok();
     shifted.filter(|_| days != i32::MIN)
@@ -86,18 +65,6 @@ fn unix_micros(micros: i64) -> Option<i64> {
     let shifted = micros.checked_add(UNIX_TO_POSTGRES_DAYS * DAY_MICROS);
     // DuckDB reads the maximum as infinity.
     shifted.filter(|shifted| micros != i64::MIN && *shifted != i64::MAX)
-}
-
-/// Returns the length and the lower bound of each dimension.
-fn dimensions<'a>(array: &RawArray<'a>) -> impl Iterator<Item = (i64, i64)> + use<'a> {
-    let bounds = array.bounds.as_chunks::<8>().0.iter();
-    bounds.map(|&[a, b, c, d, e, f, g, h]| {
-        let (length, lower) = (
-            i32::from_be_bytes([a, b, c, d]),
-            i32::from_be_bytes([e, f, g, h]),
-        );
-        (length.into(), lower.into())
-    })
 }
 
 impl ColumnData {
@@ -240,7 +207,7 @@ impl ColumnData {
 
     fn push_list(&mut self, types: &Types, oid: u32, bytes: &[u8]) -> Result<(), Unfit> {
         let array = RawArray::split(bytes).ok_or(MALFORMED)?;
-        if dimensions(&array).count() > 1 || dimensions(&array).any(|(_, lower)| lower != 1) {
+        if !array.is_list() {
             return Err(NOT_A_LIST);
         }
         let mut is_first = true;
@@ -271,9 +238,9 @@ impl ColumnData {
             (Scalar::Float, Value::Float4(value)) => self.floats.push(value),
             (Scalar::Double, Value::Float8(value)) => self.doubles.push(value),
             (Scalar::Decimal { precision, scale }, Value::Numeric(number)) => {
-                self.text.clear();
-                number.write(&mut self.text);
-                let value = unscaled(&self.text, precision, scale).ok_or(NOT_DECIMAL)?;
+                let unscaled = number.unscaled(precision.into(), scale.into());
+                let [low, high, ..] = unscaled.ok_or(NOT_DECIMAL)?;
+                let value = (u128::from(high) << 64 | u128::from(low)).cast_signed();
                 match precision <= INT64_DIGITS {
                     true => self.int64s.push(value.try_into().map_err(|_| NOT_DECIMAL)?),
                     false => self.put_bytes(&value.to_be_bytes()),

@@ -13,6 +13,7 @@ use bytes::{Bytes, BytesMut};
 use clap::ValueEnum;
 use futures_util::{FutureExt as _, StreamExt as _, future::try_join_all, stream};
 use hdrhistogram::Histogram;
+use pgcapture_engine::lsn::PgTime;
 use pgcapture_proto::pgcapture::{
     CaptureAck, CaptureMessage, CaptureRequest, Change, capture_request,
     db_log_gateway_client::DbLogGatewayClient, field,
@@ -43,7 +44,7 @@ const ACK_BATCH_MAX: usize = 256;
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// The PostgreSQL epoch, 2000-01-01, as Unix time.
-const POSTGRES_EPOCH: Duration = Duration::from_secs(946_684_800);
+const POSTGRES_EPOCH: Duration = Duration::from_micros(PgTime(0).unix_micros().cast_unsigned());
 
 /// Upper bound of the latency histogram, in microseconds.
 const LATENCY_MAX: u64 = 60_000_000;
