@@ -542,6 +542,10 @@ impl Collector {
         match former.filter(|former| rules.is_escaped(former, name)) {
             None => Ok(()),
             Some(former) => {
+                let former = match former.schema.is_empty() {
+                    true => former.table.clone(),
+                    false => former.to_string(),
+                };
                 let message = format!(
                     "{former} was renamed to {name}, which its column rules or filters do not match"
                 );
@@ -572,6 +576,12 @@ impl Collector {
             }
             self.check_rename(former_name(schema).as_ref(), &name)?;
             let is_statement = row.is_none() && schema.origin() == Origin::Ddl;
+            // By the next row, another column may have taken the name of a masked column.
+            let rules = &self.options.settings.rules;
+            if is_statement && let Some(column) = rules.missing_hidden_column(schema) {
+                let message = format!("{name}: the table has no column \"{column}\"");
+                return Err(SinkError::new(&sink::RULE_MISMATCH, message));
+            }
             let after = message.ack.checkpoint.lsn;
             let former_name = former_name(schema).or(known_name.filter(|it| *it != name));
             let is_moved = former_name.is_some() || difference == Difference::Replaced;
@@ -612,6 +622,8 @@ impl Collector {
             "the table was renamed"
         } else if !follows && (difference == Difference::Replaced || schema.reuses_name) {
             "another table took its name"
+        } else if !follows && difference == Difference::Rekeyed {
+            "the table's key has other columns"
         } else if difference == Difference::Relabelled {
             "an enum label was renamed"
         } else if schema.converts_rows {

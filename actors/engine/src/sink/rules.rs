@@ -70,14 +70,29 @@ impl Rules {
         self.patterns().skip(self.tables.len())
     }
 
-    /// Returns whether a table has fewer column rules or filters under the name `new`.
+    /// Returns whether a table has fewer column rules or filters under the name `new`. If the former
+    /// schema is unknown, it can be the schema of any rule.
     pub(super) fn is_escaped(&self, former: &TableName, new: &TableName) -> bool {
         let count = |name: &TableName| {
             self.restrictions()
                 .filter(|it| it.matches(&name.schema, &name.table))
                 .count()
         };
-        count(new) < count(former)
+        let may_be_lost = |it: &TablePattern| {
+            it.matches_table(&former.table) && !it.matches(&new.schema, &new.table)
+        };
+        let may_have_more = former.schema.is_empty() && self.restrictions().any(may_be_lost);
+        count(new) < count(former) + usize::from(may_have_more)
+    }
+
+    /// Returns a column that a mask or an exclusion names without `*`, but that the table lacks.
+    pub(super) fn missing_hidden_column(&self, table: &TableSchema) -> Option<&str> {
+        let masked = self.masks.iter().map(|(pattern, _)| pattern);
+        let hidden = masked.chain(&self.exclude_columns);
+        hidden
+            .filter(|it| it.is_literal() && it.table.matches(&table.schema, &table.table))
+            .map(|it| it.column.as_str())
+            .find(|name| table.columns.iter().all(|it| it.name != *name))
     }
 
     /// Returns a pattern of a column rule or filter that names one table, which is not in `captured`.

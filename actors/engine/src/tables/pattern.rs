@@ -123,6 +123,11 @@ impl TablePattern {
         ways.any(|way| way.0.matches(schema) && way.1.matches(table))
     }
 
+    /// Returns whether the pattern matches a table of this name in some schema.
+    pub(crate) fn matches_table(&self, table: &str) -> bool {
+        self.splits.iter().any(|way| way.1.matches(table))
+    }
+
     /// Returns `(schema, table)` pairs of SQL `LIKE` patterns that together match the same tables.
     pub fn likes(&self) -> impl Iterator<Item = (String, String)> {
         self.splits.iter().map(|way| (way.0.like(), way.1.like()))

@@ -271,7 +271,12 @@ impl Store for Bucket {
 
     async fn copy(&self, from: &str, to: &str) -> Result<(), SinkError> {
         let copied = self.client.copy(&self.key(from), &self.key(to)).await;
-        copied.map_err(|error| self.error("copy to", to, &error))
+        copied.map_err(|error| self.error("copy to", to, &error))?;
+        // CopyObject can fail after it has sent status 200, which the client detects only for some errors.
+        let found = self.client.head(&self.key(to)).await;
+        found
+            .map(drop)
+            .map_err(|error| self.error("find the copy", to, &error))
     }
 
     async fn remove(&self, path: &str) -> Result<(), SinkError> {

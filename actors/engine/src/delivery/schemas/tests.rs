@@ -242,3 +242,16 @@ proptest! {
         prop_assert!(describes(&schema, &change), "{schema:?}");
     }
 }
+
+#[test]
+fn a_statement_keeps_the_generated_columns_that_are_published() {
+    let mut whole = table(Origin::Ddl, &["id", "a", "b"]);
+    (whole.columns[1].generated, whole.columns[2].generated) = (true, true);
+    let recorded = Recorded {
+        published: [(whole.oid, 3)].into(),
+        schemas: vec![whole],
+        ..Recorded::default()
+    };
+    let sent = SchemaTracker::default().statement(recorded, |_, _| true);
+    assert_eq!(numbers(&sent[0]), [("id", 1), ("b", 3)]);
+}

@@ -1,7 +1,7 @@
 //! The latest schema of each table in a sink's session, and the schema changes that need a resync.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
 };
 
@@ -38,6 +38,8 @@ pub(super) struct Tables {
 #[derive(Debug)]
 struct Entry {
     schema: TableSchema,
+    /// The columns of the table's latest key, which a migration may have dropped since.
+    key: BTreeSet<String>,
     /// Only deletes have had this schema. The catalog may have columns that were added after them.
     is_unconfirmed: bool,
     /// Built for the first row that the sink writes, so that skipped rows cannot violate a rule.
@@ -54,6 +56,8 @@ pub(super) enum Difference {
     Replaced,
     /// An enum label has disappeared.
     Relabelled,
+    /// The key's columns have other names.
+    Rekeyed,
     Other,
 }
 
@@ -131,14 +135,24 @@ impl Tables {
         let is_renamed = former.flatten().is_some_and(|former| former != name);
         let tables = self.entries.entry(name.schema).or_default();
         let previous = tables.get(&name.table).map(|entry| &entry.schema);
-        let difference = match previous {
+        let mut difference = match previous {
             _ if is_renamed => Difference::Renamed,
             None => Difference::New,
             Some(previous) if previous == schema => return Difference::None,
             Some(previous) => difference(previous, schema),
         };
+        let key = schema.columns.iter().filter(|it| it.key_position > 0);
+        let mut key: BTreeSet<_> = key.map(|it| it.name.clone()).collect();
+        if let Some(before) = tables.get(&name.table).filter(|it| !it.key.is_empty()) {
+            if key.is_empty() {
+                key.clone_from(&before.key);
+            } else if key != before.key && difference == Difference::Other {
+                difference = Difference::Rekeyed;
+            }
+        }
         let entry = Entry {
             schema: schema.clone(),
+            key,
             is_unconfirmed,
             mapping: None,
         };

@@ -1,5 +1,7 @@
 //! Tests of the events and batches that a sink gets from its session's messages.
 
+mod statements;
+
 use bytes::{BufMut as _, Bytes};
 use pgcapture_proto::pgcapture::{self as wire, CaptureBatch, Field, field};
 use pgcapture_values::text;
@@ -680,46 +682,6 @@ fn an_insert_without_its_toasted_values_is_reported() {
     let mut insert = change("", "id=1 name=ann");
     insert.change.as_mut().unwrap().unchanged = vec!["bio".to_owned()];
     assert_eq!(Session::new(&[]).work([insert])[0].incomplete.len(), 1);
-}
-
-/// A statement that renames a table which the session has not seen.
-fn rename(from: &str, to: &str) -> CaptureMessage {
-    let (former_schema, table) = from.split_once('.').unwrap();
-    statement(TableSchema {
-        former_name: Some(wire::Relation {
-            schema: former_schema.to_owned(),
-            table: table.to_owned(),
-        }),
-        ..schema(to, 9, &[("id", INT8), ("name", TEXT)])
-    })
-}
-
-#[test]
-fn a_statement_reports_the_rename_of_a_table_that_the_session_has_not_seen() {
-    let (tables, mask) = (("tables", "public.*"), ("mask", "*.a.name=null"));
-    for (pairs, follows, from, expected) in [
-        (&[tables][..], false, "public.a", Some(true)),
-        (&[tables], true, "public.a", None),
-        (&[tables], true, "staging.b", Some(true)),
-        (&[tables], true, ".b", Some(true)),
-        (&[], true, ".b", None),
-        (&[tables, mask], false, "staging.b", Some(false)),
-        (&[mask], false, "public.detached", Some(false)),
-    ] {
-        let work = Session::with(pairs, follows, None).work([rename(from, "b")]);
-        let is_approved = work[0].requests.first().map(|it| it.is_approved);
-        assert_eq!(is_approved, expected, "{pairs:?} {follows} {from}");
-    }
-    let mut session = Session::new(&[mask]);
-    assert!(session.work([rename("public.a", "b")]).is_empty());
-    assert!(session.failure().message.contains("public.a was renamed"));
-}
-
-#[test]
-fn the_rename_of_an_unseen_table_is_a_certain_move() {
-    let work = Session::with(&[], true, None).work([rename("public.a", "b")]);
-    assert!(work[0].moved[0].is_certain);
-    assert_eq!(work[0].moved[0].former_name, Some(TableName::public("a")));
 }
 
 /// An insert whose `bio` is an array of `count` numbers with 10,000 zeros each.

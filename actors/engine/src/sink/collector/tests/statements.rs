@@ -1,0 +1,93 @@
+//! Tests of statements that rename a table or a column, or that change a key.
+
+use super::*;
+
+/// A statement that renames a table which the session has not seen.
+fn rename(from: &str, to: &str) -> CaptureMessage {
+    let (former_schema, table) = from.split_once('.').unwrap();
+    statement(TableSchema {
+        former_name: Some(wire::Relation {
+            schema: former_schema.to_owned(),
+            table: table.to_owned(),
+        }),
+        ..schema(to, 9, &[("id", INT8), ("name", TEXT)])
+    })
+}
+
+#[test]
+fn a_statement_reports_the_rename_of_a_table_that_the_session_has_not_seen() {
+    let (tables, mask) = (("tables", "public.*"), ("mask", "*.a.name=null"));
+    for (pairs, follows, from, expected) in [
+        (&[tables][..], false, "public.a", Some(true)),
+        (&[tables], true, "public.a", None),
+        (&[tables], true, "staging.b", Some(true)),
+        (&[tables], true, ".b", Some(true)),
+        (&[], true, ".b", None),
+        (&[tables, mask], false, "staging.b", Some(false)),
+        (&[mask], false, "public.detached", Some(false)),
+    ] {
+        let work = Session::with(pairs, follows, None).work([rename(from, "b")]);
+        let is_approved = work[0].requests.first().map(|it| it.is_approved);
+        assert_eq!(is_approved, expected, "{pairs:?} {follows} {from}");
+    }
+    let mut session = Session::new(&[mask]);
+    assert!(session.work([rename("public.a", "b")]).is_empty());
+    assert!(session.failure().message.contains("public.a was renamed"));
+}
+
+#[test]
+fn the_rename_of_an_unseen_table_is_a_certain_move() {
+    let work = Session::with(&[], true, None).work([rename("public.a", "b")]);
+    assert!(work[0].moved[0].is_certain);
+    assert_eq!(work[0].moved[0].former_name, Some(TableName::public("a")));
+}
+
+#[test]
+fn a_move_from_an_unknown_schema_halts_if_it_may_escape_a_rule() {
+    let mut session = Session::new(&[("mask", "app.b.name=null")]);
+    assert!(session.work([rename(".b", "b")]).is_empty());
+    assert!(
+        session
+            .failure()
+            .message
+            .starts_with("b was renamed to public.b")
+    );
+    for mask in [
+        "*.b.name=null",
+        "app.b.name=null, public.b.name=null",
+        "app.other.name=null",
+    ] {
+        let mut session = Session::new(&[("mask", mask)]);
+        assert_eq!(session.requests([rename(".b", "b")]), ["b"], "{mask}");
+    }
+}
+
+#[test]
+fn a_masked_column_cannot_give_its_name_to_another_column() {
+    let columns = [("id", INT8), ("old_name", TEXT), ("name", TEXT)];
+    for rule in [
+        ("mask", "public.users.name=null"),
+        ("exclude_columns", "public.users.name"),
+    ] {
+        let mut session = Session::new(&[rule]);
+        let batches = session.batches([
+            statement(schema("users", 1, &columns[..2])),
+            statement(schema("users", 1, &columns)),
+            change("", "id=1 old_name=ann name=ann"),
+        ]);
+        assert_eq!(batches, [""; 0]);
+        assert!(session.failure().message.contains("no column \"name\""));
+    }
+}
+
+#[test]
+fn only_a_key_with_other_columns_needs_a_resync() {
+    let keyed = |positions: [u32; 2]| {
+        let mut table = users();
+        [table.columns[0].key_position, table.columns[1].key_position] = positions;
+        statement(table)
+    };
+    let mut session = Session::new(&[]);
+    assert!(session.requests([keyed([0, 0]), keyed([1, 0])]).is_empty());
+    assert_eq!(session.requests([keyed([0, 0]), keyed([2, 1])]), ["users"]);
+}
