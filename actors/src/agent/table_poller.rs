@@ -310,10 +310,9 @@ impl TablePoller {
             true => catalog::unfinished_detaches(connection).await?,
             false => Vec::new(),
         };
-        let mut found =
-            table_warnings::all(&self.parts.spec.publication, coverage, outcome, &detaches);
         let mismatched = catalog::mismatched_identities(connection).await?;
-        found.extend(table_warnings::partition_identities(coverage, &mismatched));
+        let publication = &self.parts.spec.publication;
+        let found = table_warnings::all(publication, coverage, outcome, &detaches, &mismatched);
         warnings::update(&self.parts, &table_warnings::CODES, found);
         let (parts, has_ddl) = (&self.parts, ddl.captured_by() != DdlRecorder::Disabled);
         parts

@@ -30,6 +30,7 @@ pub(super) fn all(
     coverage: &Coverage,
     outcome: &Outcome,
     detaches: &[(String, String)],
+    mismatched: &[(String, TableName)],
 ) -> Vec<Diagnostic> {
     let warnings = [
         identity_warning(coverage),
@@ -37,6 +38,7 @@ pub(super) fn all(
         partial(publication, &outcome.partial),
         renamed(publication, outcome.restore_via_root.as_deref()),
         unfinished(detaches),
+        partition_identities(coverage, mismatched),
     ];
     warnings.into_iter().flatten().collect()
 }
@@ -127,7 +129,7 @@ fn unfinished(detaches: &[(String, String)]) -> Option<Diagnostic> {
 }
 
 /// Returns the warning for partitions that are captured under the name of a table with another key.
-pub(super) fn partition_identities(
+fn partition_identities(
     coverage: &Coverage,
     mismatched: &[(String, TableName)],
 ) -> Option<Diagnostic> {

@@ -28,7 +28,6 @@ use pgcapture_engine::{
     backoff::Backoff,
     checkpoint::Checkpoint,
     decode::relations::Operation,
-    dump::TableName,
     log::batch::{Batch, Entry, EntryKind, MalformedBatch},
     lsn::{Lsn, PgTime},
 };
@@ -368,8 +367,7 @@ impl Attempt<'_> {
             return Ok(());
         }
         if change.is_incomplete_insert() {
-            let (schema, table) = (change.schema.to_owned(), change.table.to_owned());
-            Box::pin(self.writer.mark_stale(&TableName { schema, table })).await?;
+            Box::pin(self.schema.mark_incomplete(&mut self.writer, change)).await?;
         }
         self.writer.open();
         self.writer.session.mute(change.schema, change.table);

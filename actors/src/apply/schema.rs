@@ -32,6 +32,8 @@ pub(super) struct Schema {
     open_queries: u32,
     /// Tables whose rows were skipped because the table did not exist on the replica yet.
     skipped_tables: BTreeSet<TableName>,
+    /// Tables that [`Self::mark_incomplete`] has marked since the last statement.
+    incomplete_tables: BTreeSet<TableName>,
     /// Objects that the source has dropped, each as the parts of its name.
     dropped: Vec<Vec<String>>,
     /// Explicit `DROP` statements for the objects that the next statement dropped.
@@ -101,6 +103,22 @@ impl Schema {
         }
     }
 
+    /// Marks the table of an INSERT that lacks values as stale. Marking flushes the writer, so it
+    /// happens once per table.
+    pub(super) async fn mark_incomplete(
+        &mut self,
+        writer: &mut Writer<'_>,
+        change: &Change<'_>,
+    ) -> Result<(), Abort> {
+        let (schema, table) = (change.schema.to_owned(), change.table.to_owned());
+        let name = TableName { schema, table };
+        if !self.incomplete_tables.contains(&name) {
+            writer.mark_stale(&name).await?;
+            self.incomplete_tables.insert(name);
+        }
+        Ok(())
+    }
+
     /// Replays a row of `pgcapture.ddl_logs`.
     pub(super) async fn run(
         &mut self,
@@ -108,6 +126,7 @@ impl Schema {
         at: Checkpoint,
         change: &Change<'_>,
     ) -> Result<(), Abort> {
+        self.incomplete_tables.clear();
         let tag = tag_of(change);
         match (self.reader.read(change), Effects::of(change)) {
             (Replay::Nothing, _) => Ok(()),

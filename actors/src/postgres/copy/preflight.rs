@@ -25,6 +25,10 @@ const CREATE_PRIVILEGES: &str = "SELECT 'the database' AS object, \
 const UNAVAILABLE_EXTENSIONS: &str =
     "SELECT name FROM unnest($1) name WHERE name NOT IN (SELECT name FROM pg_available_extensions)";
 
+const EXCLUSIVE_LOCKS: &str = "SELECT format('%s (%s)', c.oid::regclass, coalesce('process ' || pid, 'a prepared transaction')) \
+     FROM pg_locks JOIN pg_class c ON c.oid = relation JOIN pg_database d ON d.oid = database \
+     WHERE mode = 'AccessExclusiveLock' AND locktype = 'relation' AND datname = current_database() ORDER BY 1";
+
 /// The result of one check.
 #[derive(Clone, Debug)]
 pub struct Finding {
@@ -103,14 +107,7 @@ pub async fn preflight(
         )),
         Err(error) => Finding::failed(error.error_code(), error.to_string()),
     });
-    // Report a locked table before the default timeout of the command ends.
-    let started = on_source.batch_execute(
-        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL search_path = ''; SET LOCAL lock_timeout = '20s'",
-    );
-    started
-        .await
-        .map_err(CopyError::on_source("inspect the tables"))?;
-    let plan = Plan::of(&mut on_source, scope).await?;
+    let plan = read_plan(&mut on_source, scope).await?;
     findings.push(summarize_plan(&plan, &scope.publication));
     for error in whole::obstacles(&mut on_source, &mut on_replica, &plan).await? {
         findings.push(Finding::failed(error.error_code(), error.to_string()));
@@ -153,6 +150,34 @@ pub async fn preflight(
     let judged = check_replica(&mut findings, &mut on_replica, &plan).await;
     judged.map_err(CopyError::on_target("inspect the database"))?;
     Ok(findings)
+}
+
+/// Begins a read-only transaction and plans the copy. A lock timeout reports who holds the locks.
+async fn read_plan(source: &mut Connection, scope: &Scope) -> Result<Plan, CopyError> {
+    // Report a locked table before the default timeout of the command ends.
+    let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL search_path = ''; \
+                 SET LOCAL lock_timeout = '20s'";
+    let started = source.batch_execute(begin).await;
+    started.map_err(CopyError::on_source("inspect the tables"))?;
+    let timeout = match Plan::of(source, scope).await {
+        Err(CopyError::Source { source, .. }) if source.has_sqlstate("55P03") => source,
+        result => return result,
+    };
+    let locks = async {
+        source.batch_execute("ROLLBACK").await?;
+        source.query_column::<String>(EXCLUSIVE_LOCKS, &[]).await
+    };
+    let locks = locks
+        .await
+        .map_err(CopyError::on_source("list the locks"))?;
+    let doing = match locks.is_empty() {
+        true => "inspect the tables".to_owned(),
+        false => format!(
+            "inspect the tables until these locks are released: {}",
+            listed(&locks)
+        ),
+    };
+    Err(CopyError::on_source(doing)(timeout))
 }
 
 fn compare(from: &Side, to: &Side) -> Vec<Finding> {

@@ -23,8 +23,8 @@ BEGIN
         OR EXISTS (SELECT FROM pg_proc JOIN pg_namespace n ON n.oid = pronamespace
             WHERE nspname = 'pgcapture' AND proowner = r.oid));
     IF stranger IS NOT NULL THEN
-        RAISE EXCEPTION 'schema pgcapture, or what is in it, belongs to role "%"', stranger
-            USING HINT = 'Give schema, tables and functions to a role that may create event triggers, or drop them.';
+        RAISE EXCEPTION 'schema pgcapture or one of its objects is owned by role "%"', stranger
+            USING HINT = 'Transfer the schema, its tables and its functions to a role that may create event triggers, or drop them.';
     END IF;
 END
 $do$;

@@ -130,3 +130,14 @@ async fn a_skipped_change_leaves_one_record_and_a_foreign_position_halts() -> Re
     node.run("replica resume r1").await?;
     pair.until("halted", "PGC-A11").await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn adding_a_replica_names_the_lock_that_blocks_it() -> Result<()> {
+    let pair = Pair::of(T, "").await?;
+    let holder = pair.harness.server.session("postgres").await?;
+    holder.sql("BEGIN; LOCK t").await?;
+    let blocked = format!("{ADD} --timeout 2m # 3: public.t (process");
+    pair.harness.node.run(&blocked).await?;
+    holder.sql("COMMIT").await?;
+    pair.follow("").await
+}
