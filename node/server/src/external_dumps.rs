@@ -30,7 +30,10 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::offers::{Offers, is_external};
-use crate::resolver::{DumpSource, ExternalDumps, SourceResolver, with_timeout};
+use crate::{
+    jobs::retry,
+    resolver::{DumpSource, ExternalDumps, SourceResolver, with_timeout},
+};
 
 /// Back-off for retrying a failed resolver call.
 const RESOLVER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
@@ -94,18 +97,17 @@ impl CombinedRanges {
     }
 
     async fn external_sources(&self, id: &SubscriptionId) -> Vec<ExternalDumps> {
-        let mut backoff = RESOLVER_BACKOFF;
-        loop {
-            match with_timeout(self.resolver.dumps(id)).await {
-                Ok(DumpSource::External(sources)) => return sources,
-                Ok(DumpSource::Registered | DumpSource::Database { .. }) => return Vec::new(),
-                Err(error) => tracing::warn!(
-                    stream = id.stream,
-                    consumer = id.consumer,
-                    "the resolver cannot determine the dump source; retrying: {error:#}"
-                ),
-            }
-            tokio::time::sleep(backoff.next_delay(rand::random())).await;
+        let resolve = || with_timeout(self.resolver.dumps(id));
+        let report = |error| {
+            tracing::warn!(
+                stream = id.stream,
+                consumer = id.consumer,
+                "the resolver cannot determine the dump source; retrying: {error:#}"
+            );
+        };
+        match retry(RESOLVER_BACKOFF, resolve, report).await {
+            DumpSource::External(sources) => sources,
+            DumpSource::Registered | DumpSource::Database { .. } => Vec::new(),
         }
     }
 }
