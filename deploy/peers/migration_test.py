@@ -1,7 +1,7 @@
 """Tests docs/debezium.md with Debezium, Kafka Connect, Kafka and PostgreSQL under load.
 
 The commands and the node's configuration are read from the page. Only addresses are replaced.
-The page's last section describes how to run this program.
+CONTRIBUTING.md describes how to run this program.
 """
 
 import argparse

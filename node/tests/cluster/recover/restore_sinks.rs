@@ -70,7 +70,7 @@ async fn a_webhook_equals_the_source_after_a_restore() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; docs/backup.md has the command"]
+#[ignore = "slow; CONTRIBUTING.md has the command"]
 async fn kafka_equals_the_source_after_a_restore() -> Result<()> {
     if !Kafka::available()? {
         return Ok(());
@@ -82,7 +82,7 @@ async fn kafka_equals_the_source_after_a_restore() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; docs/backup.md has the command"]
+#[ignore = "slow; CONTRIBUTING.md has the command"]
 async fn clickhouse_equals_the_source_after_a_restore() -> Result<()> {
     if !ClickHouse::available()? {
         return Ok(());

@@ -1,7 +1,7 @@
 //! `limits.memory` holds under stalled and lagging consumers, and every consumer that reads gets
 //! all its rows.
 //!
-//! `PGCAPTURE_MEMORY_FULL=1` runs the sizes that `docs/memory.md` reports. `PGCAPTURE_MEMORY_CONSUMERS`
+//! `PGCAPTURE_MEMORY_FULL=1` runs the sizes that `docs/figures.md` reports. `PGCAPTURE_MEMORY_CONSUMERS`
 //! sets the number of consumers that catch up.
 
 mod large_rows;
@@ -315,7 +315,7 @@ async fn captured_in_pulsar() -> Result<Option<Harness>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; docs/memory.md has the command"]
+#[ignore = "slow; CONTRIBUTING.md has the command"]
 async fn the_limit_holds_when_pulsar_has_the_change_log() -> Result<()> {
     let Some(harness) = captured_in_pulsar().await? else {
         return Ok(());

@@ -135,7 +135,7 @@ async fn readers_of_a_missing_range_wait_for_memory() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; docs/memory.md has the command"]
+#[ignore = "slow; CONTRIBUTING.md has the command"]
 async fn a_node_that_forwards_stalled_sessions_holds_little_of_their_rows() -> Result<()> {
     let (consumers, row_bytes) = sized((40, 8_000_000), (400, 10_000_000));
     let (ids, _) = backlog();

@@ -13,7 +13,7 @@ const LARGE_ROWS: usize = 8;
 const NARROW_ROWS: usize = 50_000;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; docs/memory.md has the command"]
+#[ignore = "slow; CONTRIBUTING.md has the command"]
 async fn all_users_of_large_rows_together_stay_within_the_limit() -> Result<()> {
     let limits = limits();
     let (mut it, copies) = tokio::try_join!(SinkFixture::configured(T, &limits), Server::start())?;

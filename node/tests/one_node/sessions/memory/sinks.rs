@@ -175,13 +175,13 @@ async fn webhooks_that_are_down_keep_no_large_rows() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; docs/memory.md has the command"]
+#[ignore = "slow; CONTRIBUTING.md has the command"]
 async fn parquet_files_take_turns_at_large_rows() -> Result<()> {
     take_turns(&fixture().await?, "--to $LAKE/NAME").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; docs/memory.md has the command"]
+#[ignore = "slow; CONTRIBUTING.md has the command"]
 async fn clickhouse_sinks_take_turns_at_large_rows() -> Result<()> {
     if !ClickHouse::available()? {
         return Ok(());
@@ -192,7 +192,7 @@ async fn clickhouse_sinks_take_turns_at_large_rows() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; docs/memory.md has the command"]
+#[ignore = "slow; CONTRIBUTING.md has the command"]
 async fn kafka_sinks_take_turns_at_large_rows() -> Result<()> {
     if !Kafka::available()? {
         return Ok(());

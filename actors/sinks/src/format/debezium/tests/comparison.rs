@@ -109,7 +109,7 @@ struct Recorder {
 impl Recorder {
     fn start(server: &Server, has_schema: bool) -> Result<Self> {
         let jars = env::var("PGCAPTURE_DEBEZIUM_JARS")
-            .context("set PGCAPTURE_DEBEZIUM_JARS as docs/sink-formats.md describes")?;
+            .context("set PGCAPTURE_DEBEZIUM_JARS as CONTRIBUTING.md describes")?;
         let source = Path::new(env!("CARGO_MANIFEST_DIR"));
         let mut process = Command::new("java")
             .args(["-XX:TieredStopAtLevel=1", "-Duser.timezone=UTC", "-cp"])
@@ -156,7 +156,7 @@ impl Recorder {
 }
 
 #[tokio::test]
-#[ignore = "runs Debezium and rewrites the fixture; see docs/sink-formats.md"]
+#[ignore = "runs Debezium and rewrites the fixture; see CONTRIBUTING.md"]
 async fn record_debezium() -> Result<()> {
     let (server, session) = create_tables(Server::setup()).await?;
     let mut whole = Recorder::start(&server, true)?;
@@ -174,7 +174,7 @@ async fn record_debezium() -> Result<()> {
     );
     let mut file = format!(
         "# Output of Debezium {DEBEZIUM_VERSION} on PostgreSQL {}. Do not edit: \
-         docs/sink-formats.md describes how to record it.\n",
+         CONTRIBUTING.md describes how to record it.\n",
         server.major()
     );
     for (name, text) in &collector.facts {
