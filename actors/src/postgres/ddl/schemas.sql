@@ -19,10 +19,11 @@ SELECT jsonb_strip_nulls(jsonb_build_object(
             'generated', attgenerated <> '',
             -- Whether every publication of the table sends this generated column.
             'published', CASE WHEN attgenerated = 's' THEN (
-                SELECT bool_and(CASE WHEN to_jsonb(r) ->> 'prattrs' IS NULL THEN to_jsonb(p) ->> 'pubgencols' = 's'
-                    ELSE to_jsonb(r) -> 'prattrs' @> to_jsonb(attnum) END)
+                SELECT bool_and(CASE jsonb_typeof(to_jsonb(r) -> 'prattrs')
+                    WHEN 'array' THEN to_jsonb(r) -> 'prattrs' @> to_jsonb(attnum)
+                    ELSE to_jsonb(p) ->> 'pubgencols' = 's' END)
                 FROM pg_publication p LEFT JOIN pg_publication_rel r ON prpubid = p.oid AND prrelid = c.oid
-                WHERE puballtables OR prrelid IS NOT NULL) END,
+                WHERE puballtables OR prrelid = c.oid) END,
             'default_expression', (
                 SELECT pg_get_expr(adbin, 0) FROM pg_attrdef WHERE adrelid = c.oid AND adnum = attnum AND attgenerated = ''),
             'existing_rows_value', (
