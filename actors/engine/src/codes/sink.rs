@@ -130,8 +130,10 @@ pub const RULE_MISMATCH: ErrorCode = ErrorCode {
     title: "a column rule or row filter does not apply to its table",
     text: "A rule names a column that the table does not have, would remove or blank a key column, or \
            compares a type that filters do not support. The sink halts instead of ignoring the rule, \
-           because a renamed column would otherwise be written without its mask.",
-    next: "correct the rule; for an existing sink, use `pgcapture sink set NAME OPTION=VALUE`",
+           because a renamed column would otherwise be written without its mask. \
+           It also halts when a table or a column gets a name that its rules do not match.",
+    next: "correct the rule; for an existing sink, use `pgcapture sink set NAME OPTION=VALUE`; \
+           after a rename, list both names in the form `*.TABLE.COLUMN`",
 };
 
 pub const TRUNCATED: ErrorCode = ErrorCode {

@@ -9,6 +9,7 @@
 //! - After a failure, the work before the failing message is still handed out, and nothing else.
 
 mod preview;
+mod renames;
 mod tables;
 
 use std::{
@@ -47,6 +48,7 @@ use crate::{
     },
     dump::{DumpId, TableName},
     lsn::{Lsn, PgTime},
+    tables::coverage::OWN_SCHEMA,
 };
 
 /// A batch also ends after this many messages per row of its limit. Begin and Commit are messages.
@@ -324,6 +326,7 @@ impl Collector {
             let message = "the session has seen too many tables, and restarts to forget them";
             return Err(SinkError::new(&sink::NO_STREAM, message));
         }
+        let is_new = self.is_new(message);
         let mut change = None;
         if let Some(place) = message.change.clone() {
             let encoded = scan.frames.get(place).ok_or_else(malformed)?;
@@ -331,9 +334,12 @@ impl Collector {
             if !parsed.has_same_shape {
                 scan.mapping = None;
             }
-            change = Some(parsed.change).filter(|it| !is_ddl_row(it));
+            if !is_ddl_row(parsed.change) {
+                change = Some(parsed.change);
+            } else if is_new {
+                renames::check_statement(&self.options.settings.rules, parsed.change)?;
+            }
         }
-        let is_new = self.is_new(message);
         let mut is_barrier = false;
         if let Some(rest) = &message.rest {
             if !rest.schemas.is_empty() {
@@ -536,24 +542,6 @@ impl Collector {
         true
     }
 
-    /// Fails if a table's new name has fewer column rules or filters than a former name.
-    fn check_rename(&self, former: Option<&TableName>, name: &TableName) -> Result<(), SinkError> {
-        let rules = &self.options.settings.rules;
-        match former.filter(|former| rules.is_escaped(former, name)) {
-            None => Ok(()),
-            Some(former) => {
-                let former = match former.schema.is_empty() {
-                    true => former.table.clone(),
-                    false => former.to_string(),
-                };
-                let message = format!(
-                    "{former} was renamed to {name}, which its column rules or filters do not match"
-                );
-                Err(SinkError::new(&sink::RULE_MISMATCH, message))
-            }
-        }
-    }
-
     fn add_schemas(
         &mut self,
         message: &Message,
@@ -567,21 +555,19 @@ impl Collector {
                 table: schema.table.clone(),
             };
             let known_name = self.tables.name_of(schema.oid).cloned();
-            self.check_rename(known_name.as_ref(), &name)?;
+            renames::check_table(&self.options.settings.rules, known_name.as_ref(), &name)?;
             let difference = self
                 .tables
                 .set(schema, row == Some(relations::Operation::Delete));
             if !is_new {
                 continue;
             }
-            self.check_rename(former_name(schema).as_ref(), &name)?;
+            renames::check_table(
+                &self.options.settings.rules,
+                former_name(schema).as_ref(),
+                &name,
+            )?;
             let is_statement = row.is_none() && schema.origin() == Origin::Ddl;
-            // By the next row, another column may have taken the name of a masked column.
-            let rules = &self.options.settings.rules;
-            if is_statement && let Some(column) = rules.missing_hidden_column(schema) {
-                let message = format!("{name}: the table has no column \"{column}\"");
-                return Err(SinkError::new(&sink::RULE_MISMATCH, message));
-            }
             let after = message.ack.checkpoint.lsn;
             let former_name = former_name(schema).or(known_name.filter(|it| *it != name));
             let is_moved = former_name.is_some() || difference == Difference::Replaced;
@@ -673,7 +659,9 @@ impl Collector {
             schema: it.schema.clone(),
             table: it.table.clone(),
         });
-        let truncated: Vec<_> = truncated.filter(|it| settings.rules.selects(it)).collect();
+        let truncated: Vec<_> = truncated
+            .filter(|it| it.schema != OWN_SCHEMA && settings.rules.selects(it))
+            .collect();
         match (truncated.first(), settings.on_truncate) {
             (None, _) | (_, OnTruncate::Ignore) => {}
             (Some(table), OnTruncate::Halt) => {

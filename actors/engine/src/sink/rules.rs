@@ -66,7 +66,7 @@ impl Rules {
     }
 
     /// Returns the table patterns of the column rules and filters.
-    fn restrictions(&self) -> impl Iterator<Item = &TablePattern> {
+    pub(super) fn restrictions(&self) -> impl Iterator<Item = &TablePattern> {
         self.patterns().skip(self.tables.len())
     }
 
@@ -85,14 +85,11 @@ impl Rules {
         count(new) < count(former) + usize::from(may_have_more)
     }
 
-    /// Returns a column that a mask or an exclusion names without `*`, but that the table lacks.
-    pub(super) fn missing_hidden_column(&self, table: &TableSchema) -> Option<&str> {
+    /// Returns whether a column is masked or excluded.
+    pub(super) fn hides(&self, name: &TableName, column: &str) -> bool {
         let masked = self.masks.iter().map(|(pattern, _)| pattern);
-        let hidden = masked.chain(&self.exclude_columns);
-        hidden
-            .filter(|it| it.is_literal() && it.table.matches(&table.schema, &table.table))
-            .map(|it| it.column.as_str())
-            .find(|name| table.columns.iter().all(|it| it.name != *name))
+        let mut hidden = masked.chain(&self.exclude_columns);
+        hidden.any(|it| it.column == column && it.table.matches(&name.schema, &name.table))
     }
 
     /// Returns a pattern of a column rule or filter that names one table, which is not in `captured`.

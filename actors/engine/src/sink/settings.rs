@@ -214,6 +214,11 @@ impl Settings {
         ];
         let mut fields: Vec<_> = flags.map(|name| (name, Kind::BoolValue(true))).into();
         fields.extend([
+            // The statements show whether a rename escapes a rule.
+            (
+                "Ddl",
+                Kind::BoolValue(self.rules.restrictions().next().is_some()),
+            ),
             ("Client", Kind::StringValue("sink".to_owned())),
             ("Mode", Kind::StringValue("ordered".to_owned())),
             ("BatchSize", Kind::NumberValue(BATCH_SIZE_MAX.into())),

@@ -132,3 +132,42 @@ async fn a_row_that_enters_the_filter_without_a_toasted_value_makes_its_table_st
     it.until_files("out/public/t", &["v"], "SELECT v FROM t")
         .await
 }
+
+/// A transaction above `READ COMMITTED` records no schemas, and a resumed sink knows no earlier ones.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rename_without_recorded_schemas_cannot_escape_a_mask() -> Result<()> {
+    let schema =
+        "CREATE TABLE t (id bigint PRIMARY KEY, email text); INSERT INTO t VALUES (1, 'private')";
+    let it = SinkFixture::start(schema).await?;
+    let add = format!("sink add out --to $LAKE/out {JSON} --dump --mask '*.t.email=null'");
+    it.node.run(&add).await?;
+    for (migration, table, problem) in [
+        (
+            "ALTER TABLE t RENAME email TO former; ALTER TABLE t ADD email text",
+            "t",
+            "is not masked",
+        ),
+        ("ALTER TABLE t RENAME TO u", "u", "renamed to public.u"),
+    ] {
+        it.node.run("sink pause out").await?;
+        let statements = format!(
+            "BEGIN ISOLATION LEVEL REPEATABLE READ; {migration}; UPDATE {table} SET email = former; COMMIT"
+        );
+        it.server.sql(&statements).await?;
+        it.node.run("sink resume out").await?;
+        it.until_error("out", "halted", "PGC-K13").await?;
+        let correct = format!(
+            "sink show out # {problem}
+             sink set out 'mask=*.{table}.email=null, *.{table}.former=null' # resync"
+        );
+        it.node.run(&correct).await?;
+        until_settled(&it.node, "out").await?;
+        let directory = format!("out/public/{table}");
+        it.until_files(&directory, &["id", "former"], "SELECT 1, NULL")
+            .await?;
+        for event in events_in(&it.path(&directory))? {
+            assert!(!event.to_string().contains("private"), "{event}");
+        }
+    }
+    Ok(())
+}

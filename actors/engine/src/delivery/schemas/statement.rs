@@ -1,4 +1,4 @@
-//! Recognizes the statements that change which rows a table's name stands for.
+//! Recognizes the statements that change which rows a table's name stands for, or that rename a column.
 
 use std::collections::BTreeSet;
 
@@ -27,6 +27,10 @@ pub enum Statement {
         from: Relation,
         to: Relation,
     },
+    RenameColumn {
+        from: String,
+        to: String,
+    },
     Detach {
         parent: Relation,
     },
@@ -36,7 +40,7 @@ pub enum Statement {
 
 impl Statement {
     /// `dropped` has the parts of each name that the statement dropped.
-    pub(super) fn parse(query: &str, dropped: Vec<Vec<String>>) -> Self {
+    pub(crate) fn parse(query: &str, dropped: Vec<Vec<String>>) -> Self {
         let is_needed =
             |it: &Token<'_>| it.kind != Kind::Space && !matches!(it.text, "(" | ")" | "*");
         let tokens: Vec<_> = Tokens(query).filter(is_needed).take(TOKENS_MAX).collect();
@@ -102,6 +106,12 @@ fn alter_table(mut rest: &[Token<'_>]) -> Option<Statement> {
         to.table = identifier(rest)?;
     } else if skip(rest, &["set", "schema"]) {
         to.schema = identifier(rest)?;
+    } else if skip(rest, &["rename"]) {
+        skip(rest, &["column"]);
+        let from = identifier(rest)?;
+        // `RENAME CONSTRAINT` has another name before `TO`.
+        let to = skip(rest, &["to"]).then(|| identifier(rest))??;
+        return Some(Statement::RenameColumn { from, to });
     } else {
         return skip(rest, &["detach", "partition"]).then_some(Statement::Detach { parent: from });
     }
@@ -162,7 +172,10 @@ impl FormerNames {
             }
             Statement::Detach { parent } => schema.lost_partition = is_named(schema, parent),
             Statement::Convert => schema.converts_rows = true,
-            Statement::Other | Statement::Drop(_) | Statement::Rename { .. } => {}
+            Statement::Other
+            | Statement::Drop(_)
+            | Statement::Rename { .. }
+            | Statement::RenameColumn { .. } => {}
         }
         schema.reuses_name
             || schema.former_name.is_some()

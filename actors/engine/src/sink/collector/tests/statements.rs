@@ -1,4 +1,4 @@
-//! Tests of statements that rename a table or a column, or that change a key.
+//! Tests of renames, new keys and other statements.
 
 use super::*;
 
@@ -46,12 +46,7 @@ fn the_rename_of_an_unseen_table_is_a_certain_move() {
 fn a_move_from_an_unknown_schema_halts_if_it_may_escape_a_rule() {
     let mut session = Session::new(&[("mask", "app.b.name=null")]);
     assert!(session.work([rename(".b", "b")]).is_empty());
-    assert!(
-        session
-            .failure()
-            .message
-            .starts_with("b was renamed to public.b")
-    );
+    assert!(session.failure().message.starts_with("public.b was moved"));
     for mask in [
         "*.b.name=null",
         "app.b.name=null, public.b.name=null",
@@ -59,24 +54,6 @@ fn a_move_from_an_unknown_schema_halts_if_it_may_escape_a_rule() {
     ] {
         let mut session = Session::new(&[("mask", mask)]);
         assert_eq!(session.requests([rename(".b", "b")]), ["b"], "{mask}");
-    }
-}
-
-#[test]
-fn a_masked_column_cannot_give_its_name_to_another_column() {
-    let columns = [("id", INT8), ("old_name", TEXT), ("name", TEXT)];
-    for rule in [
-        ("mask", "public.users.name=null"),
-        ("exclude_columns", "public.users.name"),
-    ] {
-        let mut session = Session::new(&[rule]);
-        let batches = session.batches([
-            statement(schema("users", 1, &columns[..2])),
-            statement(schema("users", 1, &columns)),
-            change("", "id=1 old_name=ann name=ann"),
-        ]);
-        assert_eq!(batches, [""; 0]);
-        assert!(session.failure().message.contains("no column \"name\""));
     }
 }
 
@@ -90,4 +67,11 @@ fn only_a_key_with_other_columns_needs_a_resync() {
     let mut session = Session::new(&[]);
     assert!(session.requests([keyed([0, 0]), keyed([1, 0])]).is_empty());
     assert_eq!(session.requests([keyed([0, 0]), keyed([2, 1])]), ["users"]);
+}
+
+#[test]
+fn truncating_the_recorded_statements_writes_nothing() {
+    let mut message = truncate(&["ddl_logs", "users"]);
+    message.truncate.as_mut().unwrap().relations[0].schema = OWN_SCHEMA.to_owned();
+    assert_eq!(Session::new(&[]).batches([message]), ["Truncate users"]);
 }

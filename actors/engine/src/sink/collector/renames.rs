@@ -1,0 +1,70 @@
+//! Halts a sink at a rename that would take a table or a column out of its rules.
+
+use crate::{
+    apply::{
+        change::Change,
+        effects::{Effects, Object},
+    },
+    codes::sink::RULE_MISMATCH,
+    delivery::schemas::Statement,
+    dump::TableName,
+    sink::{error::SinkError, rules::Rules},
+};
+
+/// Fails if a table's new name has fewer column rules or filters than a former name, whose schema is
+/// empty if it is unknown.
+pub(super) fn check_table(
+    rules: &Rules,
+    former: Option<&TableName>,
+    name: &TableName,
+) -> Result<(), SinkError> {
+    let Some(former) = former.filter(|former| rules.is_escaped(former, name)) else {
+        return Ok(());
+    };
+    let message = match former.schema.is_empty() {
+        true => format!(
+            "{name} was moved from an unknown schema, in which it may have had more column rules or filters"
+        ),
+        false => format!(
+            "{former} was renamed to {name}, which its column rules or filters do not match"
+        ),
+    };
+    Err(SinkError::new(&RULE_MISMATCH, message))
+}
+
+/// Checks a row of `pgcapture.ddl_logs`. Unlike a comparison of schemas, this also works after a
+/// restart, and for a transaction that records no schemas.
+pub(super) fn check_statement(rules: &Rules, row: &Change<'_>) -> Result<(), SinkError> {
+    let statement = Statement::parse(row.text("query").unwrap_or_default(), Vec::new());
+    if !matches!(
+        statement,
+        Statement::Rename { .. } | Statement::RenameColumn { .. }
+    ) {
+        return Ok(());
+    }
+    let effects = Effects::of(row)
+        .map_err(|_| super::malformed())?
+        .unwrap_or_default();
+    let tables = effects.objects.iter().filter_map(Object::relation);
+    for name in tables.filter(|it| rules.selects(it)) {
+        if let Statement::RenameColumn { from, to } = &statement
+            && rules.hides(&name, from)
+            && !rules.hides(&name, to)
+        {
+            let message = format!(
+                "the column \"{from}\" of {name} was renamed to \"{to}\", which is not masked or excluded"
+            );
+            return Err(SinkError::new(&RULE_MISMATCH, message));
+        } else if let Statement::Rename { from, to } = &statement
+            && to.table == name.table
+        {
+            let is_moved = from.table == to.table;
+            let former = TableName {
+                schema: if is_moved { &from.schema } else { &name.schema }.clone(),
+                table: from.table.clone(),
+            };
+            check_table(rules, Some(&former), &name)?;
+        }
+    }
+    Ok(())
+}
