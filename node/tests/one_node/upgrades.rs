@@ -128,6 +128,11 @@ async fn a_slow_cancelled_or_killed_cutover_unblocks_writers() -> Result<()> {
         .node
         .run("upgrade plan shop --to $NEW # waits for this transaction")
         .await?;
+    let as_applier = "SET application_name = 'pgcapture applier shop/shop-upgrade'";
+    holder.sql(as_applier).await?;
+    let plan = harness.node.run("upgrade plan shop --to $NEW").await?;
+    assert!(!(plan.stdout + &plan.stderr).contains("waits for this"));
+    holder.sql("RESET application_name").await?;
 
     let cutover = format!("upgrade cutover shop --no-verify {LONG_DOWNTIME}");
     let mut cancelled = harness.node.start(&cutover)?;

@@ -164,7 +164,10 @@ async fn check_features(
             false => plan.fail(&codes::LEFT_BEHIND, text),
         }
     }
-    if let Some(open) = catalog::long_transactions(to.connection()).await?.first() {
+    // The applier has caught up before the downtime begins.
+    let applier = format!("pgcapture applier {}/", source.name);
+    let open = catalog::long_transactions(to.connection()).await?;
+    if let Some(open) = open.iter().find(|it| !it.application.starts_with(&applier)) {
         let text = format!(
             "during its downtime, a switchover waits for this transaction on the other server: {open}"
         );
