@@ -288,6 +288,14 @@ BEGIN
     END IF;
     IF words ~* '[[:<:]]drop[[:space:]]+not[[:space:]]+null[[:>:]]' THEN
         corrections := corrections || pgcapture.not_null_correction();
+        -- PostgreSQL 18 stops at a column that is already nullable. An older replica would alter the children too, which
+        -- the author may not own.
+        IF current_setting('server_version_num')::int >= 180000 AND words !~ ','
+            AND words ~* 'drop[[:space:]]+not[[:space:]]+null[[:space:]]*$'
+            AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = target.oid AND pgcapture.is_own_write(xmin))
+        THEN
+            exact := pgcapture.replica_block('NULL');
+        END IF;
     END IF;
     IF words ~* '[[:<:]](partition[[:space:]]+of|attach|including)[[:>:]]' THEN
         corrections := corrections || pgcapture.index_names_correction(false);
