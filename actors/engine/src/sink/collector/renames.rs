@@ -5,7 +5,7 @@ use crate::{
         change::Change,
         effects::{Effects, Object},
     },
-    codes::sink::RULE_MISMATCH,
+    codes::sink::{NO_STREAM, RULE_MISMATCH},
     delivery::schemas::Statement,
     dump::TableName,
     sink::{error::SinkError, rules::Rules},
@@ -43,7 +43,7 @@ pub(super) fn check_statement(rules: &Rules, row: &Change<'_>) -> Result<(), Sin
         return Ok(());
     }
     let effects = Effects::of(row)
-        .map_err(|_| super::malformed())?
+        .map_err(|_| SinkError::new(&NO_STREAM, "the record of a rename is malformed"))?
         .unwrap_or_default();
     let tables = effects.objects.iter().filter_map(Object::relation);
     for name in tables.filter(|it| rules.selects(it)) {
