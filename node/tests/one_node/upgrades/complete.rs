@@ -129,13 +129,13 @@ async fn drop_not_null_has_the_same_effect_on_children_in_14_and_18() -> Result<
     let schema = "CREATE TABLE t (id int PRIMARY KEY, a int, b int); \
                   CREATE TABLE child (a int NOT NULL, b int NOT NULL, PRIMARY KEY (id)) INHERITS (t)";
     harness.captures(schema, "").await?;
+    for server in [&harness.server, &new] {
+        server.sql("CREATE ROLE parent_owner").await?;
+    }
     harness.node.run("upgrade start shop --to $NEW").await?;
     // Only PostgreSQL 18 accepts the last statement from a role that does not own the child.
     let on_new = "ALTER TABLE t ALTER a DROP NOT NULL, ALTER b DROP NOT NULL; ALTER TABLE t OWNER TO parent_owner; \
                   SET ROLE parent_owner; ALTER TABLE t ALTER b DROP NOT NULL";
-    for server in [&harness.server, &new] {
-        server.sql("CREATE ROLE parent_owner").await?;
-    }
     for (server, statements, command) in [
         (
             &harness.server,
