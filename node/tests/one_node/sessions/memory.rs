@@ -1,7 +1,7 @@
 //! `limits.memory` holds under stalled and lagging consumers, and every consumer that reads gets
 //! all its rows.
 //!
-//! `PGCAPTURE_MEMORY_FULL=1` runs the sizes that `docs/figures.md` reports. `PGCAPTURE_MEMORY_CONSUMERS`
+//! `PGCAPTURE_MEMORY_FULL=1` runs the sizes that `CONTRIBUTING.md` reports. `PGCAPTURE_MEMORY_CONSUMERS`
 //! sets the number of consumers that catch up.
 
 mod large_rows;
