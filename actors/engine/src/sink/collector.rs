@@ -45,6 +45,7 @@ use crate::{
     delivery::{
         filter::is_ddl_row,
         ledger::{ALL_ROWS, Ack, AckKind, Capacity},
+        schemas::Statement,
     },
     dump::{DumpId, TableName},
     lsn::{Lsn, PgTime},
@@ -327,7 +328,7 @@ impl Collector {
             return Err(SinkError::new(&sink::NO_STREAM, message));
         }
         let is_new = self.is_new(message);
-        let mut change = None;
+        let (mut change, mut statement) = (None, None);
         if let Some(place) = message.change.clone() {
             let encoded = scan.frames.get(place).ok_or_else(malformed)?;
             let parsed = scan.parser.parse(encoded).map_err(|_| malformed())?;
@@ -337,7 +338,9 @@ impl Collector {
             if !is_ddl_row(parsed.change) {
                 change = Some(parsed.change);
             } else if is_new {
-                renames::check_statement(&self.options.settings.rules, parsed.change)?;
+                let query = parsed.change.text("query").unwrap_or_default();
+                let statement = statement.insert(Statement::parse(query, Vec::new()));
+                renames::check_statement(&self.options.settings.rules, statement, parsed.change)?;
             }
         }
         let mut is_barrier = false;
@@ -346,7 +349,7 @@ impl Collector {
                 scan.mapping = None;
             }
             let operation = change.as_ref().map(|change| change.operation);
-            is_barrier = self.add_schemas(message, operation, is_new)?;
+            is_barrier = self.add_schemas(message, operation, statement.as_ref(), is_new)?;
             is_barrier |= self.add_other(message, rest, is_new)?;
         }
         if let Some(change) = change.filter(|_| is_new) {
@@ -546,6 +549,7 @@ impl Collector {
         &mut self,
         message: &Message,
         row: Option<relations::Operation>,
+        statement: Option<&Statement>,
         is_new: bool,
     ) -> Result<bool, SinkError> {
         let mut bodies = Vec::new();
@@ -556,7 +560,7 @@ impl Collector {
             };
             let known_name = self.tables.name_of(schema.oid).cloned();
             renames::check_table(&self.options.settings.rules, known_name.as_ref(), &name)?;
-            let difference = self
+            let mut difference = self
                 .tables
                 .set(schema, row == Some(relations::Operation::Delete));
             if !is_new {
@@ -567,6 +571,13 @@ impl Collector {
                 former_name(schema).as_ref(),
                 &name,
             )?;
+            if let Some(statement) = statement.filter(|_| !self.options.follows_schemas)
+                && self
+                    .tables
+                    .replaces_unknown_key(statement, schema, difference)
+            {
+                difference = Difference::MaybeRekeyed;
+            }
             let is_statement = row.is_none() && schema.origin() == Origin::Ddl;
             let after = message.ack.checkpoint.lsn;
             let former_name = former_name(schema).or(known_name.filter(|it| *it != name));
@@ -610,6 +621,8 @@ impl Collector {
             "another table took its name"
         } else if !follows && difference == Difference::Rekeyed {
             "the table's key has other columns"
+        } else if difference == Difference::MaybeRekeyed {
+            "the table's key may have other columns"
         } else if difference == Difference::Relabelled {
             "an enum label was renamed"
         } else if schema.converts_rows {
@@ -626,7 +639,9 @@ impl Collector {
             return None;
         };
         // A table that the session has not seen may be a detached partition that awaits approval.
-        let is_unseen = has_joined || (former.is_some() && difference == Difference::New);
+        let is_unseen = has_joined
+            || difference == Difference::MaybeRekeyed
+            || (former.is_some() && difference == Difference::New);
         Some(Request::for_table(
             name.clone(),
             is_unseen,

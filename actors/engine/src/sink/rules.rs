@@ -66,7 +66,7 @@ impl Rules {
     }
 
     /// Returns the table patterns of the column rules and filters.
-    pub(super) fn restrictions(&self) -> impl Iterator<Item = &TablePattern> {
+    pub fn restrictions(&self) -> impl Iterator<Item = &TablePattern> {
         self.patterns().skip(self.tables.len())
     }
 
@@ -83,6 +83,19 @@ impl Rules {
         };
         let may_have_more = former.schema.is_empty() && self.restrictions().any(may_be_lost);
         count(new) < count(former) + usize::from(may_have_more)
+    }
+
+    /// Returns whether the sink may write tables of the schema `new`, which has fewer column rules or
+    /// filters than the schema `former`.
+    pub(super) fn is_schema_escaped(&self, former: &str, new: &str) -> bool {
+        let count = |schema: &str| {
+            self.restrictions()
+                .filter(|it| it.matches_schema(schema))
+                .count()
+        };
+        let may_select =
+            self.tables.is_empty() || self.tables.iter().any(|it| it.matches_schema(new));
+        may_select && count(new) < count(former)
     }
 
     /// Returns whether a column is masked or excluded.

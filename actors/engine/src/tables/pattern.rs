@@ -128,6 +128,11 @@ impl TablePattern {
         self.splits.iter().any(|way| way.1.matches(table))
     }
 
+    /// Returns whether the pattern matches some table name in this schema.
+    pub(crate) fn matches_schema(&self, schema: &str) -> bool {
+        self.splits.iter().any(|way| way.0.matches(schema))
+    }
+
     /// Returns `(schema, table)` pairs of SQL `LIKE` patterns that together match the same tables.
     pub fn likes(&self) -> impl Iterator<Item = (String, String)> {
         self.splits.iter().map(|way| (way.0.like(), way.1.like()))

@@ -15,7 +15,7 @@ use super::field::Field;
 pub(super) struct Shape {
     pub(super) name: TableName,
     pub(super) oid: u32,
-    /// The names of the key's fields, sorted.
+    /// The names of the key's fields, or of its columns in a JSON format. They are sorted.
     pub(super) key: Vec<String>,
     /// Empty unless the format is Parquet.
     pub(super) fields: Vec<Field>,
@@ -34,6 +34,10 @@ impl Shape {
     pub(super) fn new(table: &Table, fields: &[(usize, Field)]) -> Self {
         let key = fields.iter().filter(|(index, _)| table.key.contains(index));
         let mut key: Vec<_> = key.map(|(_, field)| field.name.clone()).collect();
+        if fields.is_empty() {
+            let columns = table.key.iter().filter_map(|it| table.columns.get(*it));
+            key.extend(columns.map(|column| column.name.clone()));
+        }
         key.sort_unstable();
         Self {
             name: table.name.clone(),
@@ -106,7 +110,9 @@ pub(super) fn transition(
     if before.oid != after.oid && before.oid != 0 && after.oid != 0 {
         return Transition::Stale("another table took its name".to_owned());
     }
-    if before == after || before.fields.is_empty() || after.fields.is_empty() {
+    let has_other_format = before.fields.is_empty() != after.fields.is_empty();
+    let was_keyless_json = before.fields.is_empty() && before.key.is_empty();
+    if before == after || has_other_format || was_keyless_json {
         return Transition::Compatible { added };
     }
     let columns = fields

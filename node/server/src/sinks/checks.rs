@@ -171,10 +171,13 @@ fn check_source(source: &Source, rules: &Rules, catalog: &Catalog) -> Vec<Check>
         }
     }
     if !catalog.records_schemas {
-        let text = format!(
+        let mut text = format!(
             "source {name} does not capture DDL with event triggers, so the sink notices a schema \
              change only at the table's next row"
         );
+        if rules.restrictions().next().is_some() {
+            text += ", and a rename can expose the values that its rules hide";
+        }
         let next = format!("pgcapture source ddl install {name}");
         let check = Check::with_code(CheckSeverity::Warning, &codes::source::DDL_MISSING, text);
         checks.push(check.next(next));

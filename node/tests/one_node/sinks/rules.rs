@@ -148,6 +148,11 @@ async fn a_rename_without_recorded_schemas_cannot_escape_a_mask() -> Result<()> 
             "is not masked",
         ),
         ("ALTER TABLE t RENAME TO u", "u", "renamed to public.u"),
+        (
+            "ALTER INDEX u RENAME TO U&\"v\"",
+            "v",
+            "renamed to public.v",
+        ),
     ] {
         it.node.run("sink pause out").await?;
         let statements = format!(
@@ -169,5 +174,11 @@ async fn a_rename_without_recorded_schemas_cannot_escape_a_mask() -> Result<()> 
             assert!(!event.to_string().contains("private"), "{event}");
         }
     }
+    it.node
+        .run("sink set out 'mask=public.*.email=null, public.*.former=null'")
+        .await?;
+    until_settled(&it.node, "out").await?;
+    it.server.sql("ALTER SCHEMA public RENAME TO shop").await?;
+    it.until_error("out", "halted", "PGC-K13").await?;
     Ok(())
 }

@@ -1,9 +1,12 @@
-//! Recognizes the statements that change which rows a table's name stands for, or that rename a column.
+//! Recognizes the statements that change which rows a table's name stands for, its key, or a column's name.
+
+mod identifier;
 
 use std::collections::BTreeSet;
 
 use pgcapture_proto::pgcapture::{Relation, TableSchema};
 
+use self::identifier::identifier;
 use crate::{
     apply::ddl::{Kind, Token, Tokens},
     dump::TableName,
@@ -14,6 +17,14 @@ const NAMES_MAX: usize = 50_000;
 
 /// Enough tokens to reach the last name of a recognized statement, even if its names consist of quotes.
 const TOKENS_MAX: usize = 300;
+
+/// PostgreSQL lets these statements rename a column of any relation, including a table.
+const COLUMN_RENAMERS: [&[&str]; 4] = [
+    &["alter", "view"],
+    &["alter", "materialized", "view"],
+    &["alter", "foreign", "table"],
+    &["alter", "type"],
+];
 
 /// What a statement does to tables. A `schema` in a [`Relation`] is empty if the statement omits it.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -31,6 +42,12 @@ pub enum Statement {
         from: String,
         to: String,
     },
+    RenameSchema {
+        from: String,
+        to: String,
+    },
+    /// Adds a primary key, or makes an index the replica identity.
+    SetKey,
     Detach {
         parent: Relation,
     },
@@ -55,7 +72,17 @@ impl Statement {
             Self::Drop(names.collect())
         } else if skip(&mut rest, &["alter", "table"]) {
             let converts = || has_conversion(query).then_some(Self::Convert);
-            alter_table(rest).or_else(converts).unwrap_or_default()
+            let sets_key = || sets_key(query).then_some(Self::SetKey);
+            let found = alter_table(rest).or_else(converts).or_else(sets_key);
+            found.unwrap_or_default()
+        } else if skip(&mut rest, &["alter", "schema"]) {
+            rename_schema(rest).unwrap_or_default()
+        } else if skip(&mut rest, &["alter", "index"]) {
+            // `ALTER INDEX … RENAME TO` also works on a table.
+            alter_table(rest).unwrap_or_default()
+        } else if COLUMN_RENAMERS.iter().any(|it| skip(&mut rest, it)) {
+            let is_column = |it: &Self| matches!(it, Self::RenameColumn { .. });
+            alter_table(rest).filter(is_column).unwrap_or_default()
         } else {
             Self::Other
         }
@@ -74,22 +101,10 @@ fn skip(rest: &mut &[Token<'_>], words: &[&str]) -> bool {
     }
 }
 
-fn identifier(rest: &mut &[Token<'_>]) -> Option<String> {
-    let token = rest.split_off_first()?;
-    if token.kind == Kind::Word {
-        return Some(token.text.to_ascii_lowercase());
-    }
-    let mut parts = vec![unquoted(token)?];
-    // A doubled quote ends one token and starts the next.
-    while let Some(part) = rest.first().and_then(unquoted) {
-        parts.push(part);
-        rest.split_off_first();
-    }
-    Some(parts.join("\""))
-}
-
-fn unquoted<'a>(token: &Token<'a>) -> Option<&'a str> {
-    token.text.strip_prefix('"')?.strip_suffix('"')
+fn rename_schema(mut rest: &[Token<'_>]) -> Option<Statement> {
+    let from = identifier(&mut rest)?;
+    let to = skip(&mut rest, &["rename", "to"]).then(|| identifier(&mut rest))??;
+    Some(Statement::RenameSchema { from, to })
 }
 
 fn alter_table(mut rest: &[Token<'_>]) -> Option<Statement> {
@@ -107,7 +122,10 @@ fn alter_table(mut rest: &[Token<'_>]) -> Option<Statement> {
     } else if skip(rest, &["set", "schema"]) {
         to.schema = identifier(rest)?;
     } else if skip(rest, &["rename"]) {
-        skip(rest, &["column"]);
+        // `attribute` is not reserved, so it can also be the column's name.
+        if !skip(rest, &["column"]) && !skip(&mut &**rest, &["attribute", "to"]) {
+            skip(rest, &["attribute"]);
+        }
         let from = identifier(rest)?;
         // `RENAME CONSTRAINT` has another name before `TO`.
         let to = skip(rest, &["to"]).then(|| identifier(rest))??;
@@ -131,6 +149,15 @@ fn has_conversion(query: &str) -> bool {
         }
         has_type |= is_altering && is("type");
         has_type && is("using")
+    })
+}
+
+fn sets_key(query: &str) -> bool {
+    let tokens = || Tokens(query).filter(|it| it.kind != Kind::Space);
+    tokens().zip(tokens().skip(1)).any(|pair| {
+        let pair: [Token<'_>; 2] = pair.into();
+        let mut rest = pair.as_slice();
+        skip(&mut rest, &["primary", "key"]) || skip(&mut rest, &["identity", "using"])
     })
 }
 
@@ -175,7 +202,9 @@ impl FormerNames {
             Statement::Other
             | Statement::Drop(_)
             | Statement::Rename { .. }
-            | Statement::RenameColumn { .. } => {}
+            | Statement::RenameColumn { .. }
+            | Statement::RenameSchema { .. }
+            | Statement::SetKey => {}
         }
         schema.reuses_name
             || schema.former_name.is_some()
@@ -233,6 +262,20 @@ mod tests {
         ] {
             let found = described(&mut FormerNames::default(), query);
             assert_eq!(found.as_deref(), expected, "{query}");
+        }
+    }
+
+    #[test]
+    fn every_spelling_of_a_column_rename_is_recognized() {
+        for query in [
+            "ALTER TABLE t RENAME attribute TO b",
+            r#"ALTER TABLE U&"t" RENAME COLUMN attribute TO u&"\0062""#,
+            "ALTER VIEW t RENAME attribute TO b",
+            "ALTER TYPE t RENAME ATTRIBUTE attribute TO b CASCADE",
+        ] {
+            let (from, to) = ("attribute".to_owned(), "b".to_owned());
+            let expected = Statement::RenameColumn { from, to };
+            assert_eq!(Statement::parse(query, Vec::new()), expected, "{query}");
         }
     }
 

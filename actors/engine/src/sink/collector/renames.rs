@@ -34,8 +34,19 @@ pub(super) fn check_table(
 
 /// Checks a row of `pgcapture.ddl_logs`. Unlike a comparison of schemas, this also works after a
 /// restart, and for a transaction that records no schemas.
-pub(super) fn check_statement(rules: &Rules, row: &Change<'_>) -> Result<(), SinkError> {
-    let statement = Statement::parse(row.text("query").unwrap_or_default(), Vec::new());
+pub(super) fn check_statement(
+    rules: &Rules,
+    statement: &Statement,
+    row: &Change<'_>,
+) -> Result<(), SinkError> {
+    if let Statement::RenameSchema { from, to } = statement
+        && rules.is_schema_escaped(from, to)
+    {
+        let message = format!(
+            "the schema \"{from}\" was renamed to \"{to}\", which its column rules or filters do not match"
+        );
+        return Err(SinkError::new(&RULE_MISMATCH, message));
+    }
     if !matches!(
         statement,
         Statement::Rename { .. } | Statement::RenameColumn { .. }
@@ -47,7 +58,7 @@ pub(super) fn check_statement(rules: &Rules, row: &Change<'_>) -> Result<(), Sin
         .unwrap_or_default();
     let tables = effects.objects.iter().filter_map(Object::relation);
     for name in tables.filter(|it| rules.selects(it)) {
-        if let Statement::RenameColumn { from, to } = &statement
+        if let Statement::RenameColumn { from, to } = statement
             && rules.hides(&name, from)
             && !rules.hides(&name, to)
         {
@@ -55,7 +66,7 @@ pub(super) fn check_statement(rules: &Rules, row: &Change<'_>) -> Result<(), Sin
                 "the column \"{from}\" of {name} was renamed to \"{to}\", which is not masked or excluded"
             );
             return Err(SinkError::new(&RULE_MISMATCH, message));
-        } else if let Statement::Rename { from, to } = &statement
+        } else if let Statement::Rename { from, to } = statement
             && to.table == name.table
         {
             let is_moved = from.table == to.table;

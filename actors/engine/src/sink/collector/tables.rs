@@ -9,6 +9,7 @@ use pgcapture_proto::{admin::v1::TypeLayout, pgcapture::TableSchema};
 use pgcapture_values::Types;
 
 use crate::{
+    delivery::schemas::Statement,
     dump::TableName,
     sink::{
         error::SinkError,
@@ -30,6 +31,8 @@ pub(super) struct Tables {
     /// By schema name, then by table name, so that a lookup allocates nothing.
     entries: BTreeMap<String, BTreeMap<String, Entry>>,
     names: HashMap<u32, TableName>,
+    /// The OIDs of the tables whose first statement in this session may have dropped their key.
+    unknown_keys: BTreeSet<u32>,
     count: usize,
     layouts: BTreeMap<u32, TypeLayout>,
     types: Arc<Types>,
@@ -58,6 +61,8 @@ pub(super) enum Difference {
     Relabelled,
     /// The key's columns have other names.
     Rekeyed,
+    /// A statement has set the key, and the session has not seen the previous one.
+    MaybeRekeyed,
     Other,
 }
 
@@ -159,6 +164,28 @@ impl Tables {
         let is_new = tables.insert(name.table, entry).is_none();
         self.count += usize::from(is_new || difference == Difference::Replaced);
         difference
+    }
+
+    /// Returns whether a statement may replace a key from before this session. `difference` is the
+    /// result of [`Self::set`] for the statement's `schema`.
+    pub(super) fn replaces_unknown_key(
+        &mut self,
+        statement: &Statement,
+        schema: &TableSchema,
+        difference: Difference,
+    ) -> bool {
+        let mut key = schema.columns.iter().filter(|it| it.key_position > 0);
+        let has_key = key.clone().next().is_some();
+        if difference != Difference::New || *statement == Statement::Create {
+            has_key && self.unknown_keys.remove(&schema.oid)
+        } else if !has_key {
+            self.unknown_keys.insert(schema.oid);
+            false
+        } else if let Statement::RenameColumn { to, .. } = statement {
+            key.any(|it| it.name == *to)
+        } else {
+            *statement == Statement::SetKey
+        }
     }
 
     /// Returns the mapping of a table, or `None` if the session has sent no schema for it. The flag

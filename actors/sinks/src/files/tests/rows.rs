@@ -305,6 +305,19 @@ async fn a_table_that_gets_its_old_name_back_is_resynced_in_json_too() -> Result
 }
 
 #[tokio::test]
+async fn a_table_with_another_key_is_resynced_in_json_too() -> Result<()> {
+    let lake = Lake::new(Format::Json)?;
+    let keyed = |key: &[usize]| altered(&orders(), |it| it.key = key.to_vec());
+    lake.write(ddl(1, &keyed(&[]))).await;
+    assert_eq!(lake.write(ddl(2, &keyed(&[0]))).await, [""; 0]);
+    assert_eq!(
+        lake.write(ddl(3, &keyed(&[1]))).await,
+        ["the table has a new key"]
+    );
+    Ok(())
+}
+
+#[tokio::test]
 async fn odd_table_names_get_distinct_directories_below_the_root() -> Result<()> {
     let lake = Lake::new(Format::Debezium)?;
     let (long, wide) = ("n".repeat(300), "表".repeat(63));

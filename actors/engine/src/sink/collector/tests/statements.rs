@@ -75,3 +75,53 @@ fn truncating_the_recorded_statements_writes_nothing() {
     message.truncate.as_mut().unwrap().relations[0].schema = OWN_SCHEMA.to_owned();
     assert_eq!(Session::new(&[]).batches([message]), ["Truncate users"]);
 }
+
+/// A row of `pgcapture.ddl_logs`.
+fn recorded(query: &str, schemas: Vec<TableSchema>) -> CaptureMessage {
+    let mut message = change("", &format!("query={}", query.replace(' ', "\t")));
+    let row = message.change.as_mut().unwrap();
+    (row.schema, row.table) = (OWN_SCHEMA.to_owned(), "ddl_logs".to_owned());
+    CaptureMessage { schemas, ..message }
+}
+
+#[test]
+fn a_new_key_of_a_table_that_the_session_has_not_seen_needs_a_resync() {
+    let add = ("ALTER TABLE t ADD PRIMARY KEY (id)", 1);
+    for (steps, expected) in [
+        (&[add][..], 1),
+        (&[("ALTER TABLE t DROP CONSTRAINT t_pkey", 0), add], 1),
+        (&[("ALTER TABLE t REPLICA IDENTITY USING INDEX i", 1)], 1),
+        (&[("ALTER TABLE t RENAME n TO id", 1)], 1),
+        (&[("ALTER TABLE t RENAME n TO name", 1)], 0),
+        (
+            &[("ALTER TABLE t ADD name text DEFAULT 'primary key'", 1)],
+            0,
+        ),
+        (&[("CREATE TABLE t (id bigint, name text)", 0), add], 0),
+    ] {
+        let messages = steps.iter().map(|&(query, key_position)| {
+            let mut table = schema("t", 9, &[("id", INT8), ("name", TEXT)]);
+            table.columns[0].key_position = key_position;
+            recorded(query, vec![table])
+        });
+        let requests = Session::new(&[]).requests(messages);
+        assert_eq!(requests.len(), expected, "{steps:?}");
+    }
+}
+
+#[test]
+fn a_schema_cannot_be_renamed_out_of_its_rules() {
+    let mask = ("mask", "app.t.name=null");
+    for (pairs, halts) in [
+        (&[mask][..], true),
+        (&[("filter", "app.*: id > 1")], true),
+        (&[mask, ("tables", "app.*")], false),
+        (&[("mask", "*.t.name=null")], false),
+        (&[("mask", "shop.t.name=null")], false),
+    ] {
+        let mut session = Session::new(pairs);
+        session.push(recorded("ALTER SCHEMA app RENAME TO shop", Vec::new()));
+        let result = session.collector.take(Duration::MAX);
+        assert_eq!(result.is_err(), halts, "{pairs:?}");
+    }
+}

@@ -1,0 +1,97 @@
+//! Reads an identifier of a statement that PostgreSQL has accepted.
+
+use crate::apply::ddl::{Kind, Token};
+
+/// PostgreSQL truncates longer names.
+const NAME_BYTES_MAX: usize = 63;
+
+/// Removes an identifier from the start of `rest`, which has no whitespace tokens. Returns the name
+/// as the catalog stores it.
+pub(super) fn identifier(rest: &mut &[Token<'_>]) -> Option<String> {
+    let mut name = match *rest {
+        [prefix, sign, after @ ..] if prefix.text.eq_ignore_ascii_case("u") && sign.text == "&" => {
+            *rest = after;
+            let escaped = quoted(rest)?;
+            unescape(&escaped, escape_character(rest)?)?
+        }
+        [word, after @ ..] if word.kind == Kind::Word => {
+            *rest = after;
+            word.text.to_ascii_lowercase()
+        }
+        _ => quoted(rest)?,
+    };
+    name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
+    Some(name)
+}
+
+fn quoted(rest: &mut &[Token<'_>]) -> Option<String> {
+    let mut parts = vec![unquoted(rest.split_off_first()?)?];
+    // A doubled quote ends one token and starts the next.
+    while let Some(part) = rest.first().and_then(unquoted) {
+        parts.push(part);
+        rest.split_off_first();
+    }
+    Some(parts.join("\""))
+}
+
+fn unquoted<'a>(token: &Token<'a>) -> Option<&'a str> {
+    token.text.strip_prefix('"')?.strip_suffix('"')
+}
+
+/// Removes an optional `UESCAPE '!'`.
+fn escape_character(rest: &mut &[Token<'_>]) -> Option<char> {
+    match *rest {
+        [word, literal, after @ ..] if word.text.eq_ignore_ascii_case("uescape") => {
+            *rest = after;
+            literal.text.strip_suffix('\'')?.chars().next_back()
+        }
+        _ => Some('\\'),
+    }
+}
+
+/// Decodes `\XXXX` and `\+XXXXXX`. Two escapes can form a UTF-16 surrogate pair.
+fn unescape(mut text: &str, escape: char) -> Option<String> {
+    let mut units = Vec::new();
+    while let Some((plain, after)) = text.split_once(escape) {
+        units.extend(plain.encode_utf16());
+        let code;
+        (code, text) = match (after.strip_prefix(escape), after.strip_prefix('+')) {
+            (Some(after), _) => (u32::from(escape), after),
+            (None, Some(after)) => hexadecimal(after, 6)?,
+            (None, None) => hexadecimal(after, 4)?,
+        };
+        match u16::try_from(code) {
+            Ok(unit) => units.push(unit),
+            Err(_) => units.extend_from_slice(char::from_u32(code)?.encode_utf16(&mut [0; 2])),
+        }
+    }
+    units.extend(text.encode_utf16());
+    String::from_utf16(&units).ok()
+}
+
+fn hexadecimal(text: &str, length: usize) -> Option<(u32, &str)> {
+    let (digits, rest) = text.split_at_checked(length)?;
+    Some((u32::from_str_radix(digits, 16).ok()?, rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::apply::ddl::Tokens;
+
+    #[test]
+    fn a_name_is_read_as_the_catalog_stores_it() {
+        for (text, expected) in [
+            ("U", "u"),
+            (r#""A""\0061""#, r#"A"\0061"#),
+            (r#"U&"d\0061t\+000061""\\""#, "data\"\\"),
+            (r#"u&"!D83D!DE00!+01F600\" UESCAPE '!'"#, "😀😀\\"),
+            (&"ü".repeat(40), &"ü".repeat(31)),
+        ] {
+            let tokens: Vec<_> = Tokens(text).filter(|it| it.kind != Kind::Space).collect();
+            let mut rest = tokens.as_slice();
+            assert_eq!(identifier(&mut rest).as_deref(), Some(expected));
+            assert!(rest.is_empty(), "{text}");
+        }
+    }
+}
