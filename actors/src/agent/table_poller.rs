@@ -31,7 +31,7 @@ use super::{
     host::CaptureSpec,
     parts::PipelineParts,
     probes::ServerProbe,
-    status::{Diagnostic, TableLeftOut, TableList},
+    status::{Diagnostic, TableLeftOut, TableList, raise_warning},
     table_warnings::{self, abbreviated_list},
     warnings,
 };
@@ -164,7 +164,18 @@ impl TablePoller {
         let mirrored = catalog::pglogical::mirror(connection, &spec.slot, &spec.publication).await;
         let is_settled = mirrored.is_ok();
         let lacks = match mirrored {
-            Ok(tables) => abbreviated_list(tables.into_iter()),
+            Ok(tables) => {
+                if let Some(names) = abbreviated_list(tables.incomplete.into_iter()) {
+                    let text = format!("the stream lacks the earlier rows of {names}");
+                    raise_warning(
+                        &spec.source,
+                        &self.parts.status,
+                        &codes::PGLOGICAL_LATE,
+                        text,
+                    );
+                }
+                abbreviated_list(tables.rejected.into_iter())
+            }
             Err(PgError::Server(error)) => Some(error.message),
             Err(error) => return Err(error),
         };

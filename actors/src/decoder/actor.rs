@@ -250,7 +250,10 @@ impl Handler<TypesLoaded> for Decoder {
     type Result = ();
 
     fn handle(&mut self, TypesLoaded(transcoder): TypesLoaded, _: &mut TaskContext) {
-        self.transcoder = transcoder;
+        let earlier = std::mem::replace(&mut self.transcoder, transcoder);
+        if let Some((current, earlier)) = self.transcoder.as_mut().zip(earlier) {
+            current.keep_types_of(earlier);
+        }
     }
 }
 

@@ -501,17 +501,6 @@ impl SlotReader {
         Ok(())
     }
 
-    /// Translates and decodes one message of a `pglogical_output` slot.
-    pub(super) async fn decode_translated(&mut self, message: &[u8]) -> Result<(), AgentError> {
-        let mut translated = std::mem::take(&mut self.translated);
-        if let Some(pglogical) = &mut self.pglogical {
-            pglogical.translate(message, &mut translated).await?;
-        }
-        self.decode(translated.messages()).await?;
-        self.translated = translated;
-        Ok(())
-    }
-
     /// A failed lookup restarts the agent, because continuing would permanently store changes without their
     /// key.
     #[cold]

@@ -98,8 +98,27 @@ impl SlotReader {
             let Some(row) = rows.next() else {
                 break;
             };
-            self.decode_translated(row.payload).await?;
+            self.decode_translated(row).await?;
         }
+        Ok(())
+    }
+
+    /// Translates and decodes one message of a `pglogical_output` slot. That plugin caches names too.
+    async fn decode_translated(&mut self, row: SlotRow<'_>) -> Result<(), AgentError> {
+        let mut translated = std::mem::take(&mut self.translated);
+        if let Some(pglogical) = &mut self.pglogical {
+            pglogical.translate(row.payload, &mut translated).await?;
+        }
+        self.decode(translated.messages()).await?;
+        for message in translated.messages() {
+            if let Action::Restart(at) = self.guard.observe(row.lsn, message) {
+                return Err(AgentError::StaleCache(at));
+            }
+        }
+        if translated.is_of_root {
+            self.guard.mark_root();
+        }
+        self.translated = translated;
         Ok(())
     }
 

@@ -301,3 +301,22 @@ fn old_rows_that_cannot_be_completed_raise_a_warning() {
         agent.drain().await;
     });
 }
+
+#[test]
+fn a_prepared_rename_that_is_rolled_back_does_not_name_later_rows() {
+    on_node_runtime(async {
+        let setup = Server::setup().setting("max_prepared_transactions", "1");
+        let harness = start_harness(setup, TABLES, true).await;
+        harness
+            .sql("SELECT pg_create_logical_replication_slot('two', 'pgoutput', false, true)")
+            .await;
+        let agent = harness.start(spec("two", ReaderMode::Slot));
+        let prepare = "BEGIN; ALTER TABLE events RENAME TO never; INSERT INTO never VALUES (1); PREPARE TRANSACTION 'p'";
+        harness.sql(prepare).await;
+        harness.write("INSERT INTO app.plain VALUES (2)").await;
+        harness.sql("ROLLBACK PREPARED 'p'").await;
+        harness.write("INSERT INTO events VALUES (3)").await;
+        assert_eq!(inserted(&harness).await, "app.plain:2 public.events:3");
+        agent.drain().await;
+    });
+}

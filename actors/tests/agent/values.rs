@@ -188,6 +188,27 @@ fn a_type_created_while_transcoding_is_looked_up() {
 }
 
 #[test]
+fn dropped_and_new_nested_types_are_transcoded() {
+    on_node_runtime(async {
+        let mut odd = TestDatabase::new("WIN1252").await;
+        let agent = odd.start(streaming_limits());
+        for statements in [
+            "CREATE TYPE pair AS (a text); CREATE TABLE t (v text, p pair); INSERT INTO t VALUES (E'\\x81')",
+            "CREATE TYPE e1 AS ENUM ('a'); CREATE TYPE e2 AS ENUM ('b'); ALTER TABLE t ADD a e1, ADD b e2; \
+             INSERT INTO t (a, b) VALUES ('a', 'b'); DROP TYPE e1, e2 CASCADE",
+            "CREATE DOMAIN label AS text; ALTER TYPE pair ADD ATTRIBUTE b label; INSERT INTO t (p) VALUES (('a', 'é'))",
+        ] {
+            odd.run(statements).await;
+            odd.caught_up().await;
+        }
+        agent.drain().await;
+        let changes = odd.harness.changes().await;
+        assert_eq!(values(&changes[1])[2..], [b"a", b"b"]);
+        assert!(values(&changes[2])[1].ends_with("é".as_bytes()));
+    });
+}
+
+#[test]
 fn only_types_without_a_binary_format_are_sent_as_text() {
     on_node_runtime(async {
         for limits in [streaming_limits(), catch_up_limits()] {

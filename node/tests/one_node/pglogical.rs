@@ -184,3 +184,38 @@ async fn the_replication_set_tracks_the_source_and_omissions_are_reported() -> R
     server.sql("DROP TABLE t").await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renames_are_followed_and_a_late_partition_is_reported() -> Result<()> {
+    let Some(harness) = start_harness().await? else {
+        return Ok(());
+    };
+    let (server, node) = (&harness.server, &harness.node);
+    server.sql(&format!("{NODE}; {T}; {SCHEMA}")).await?;
+    if server.major() >= 15 {
+        server
+            .sql("CREATE PUBLICATION narrow FOR TABLE t (id)")
+            .await?;
+        node.run(&format!(
+            "{ADD} --publication narrow # 3: PGC-S96 … column lists"
+        ))
+        .await?;
+    }
+    node.run(ADD).await?;
+    let consumer = Consumer::of("other").open(&[node]).await?;
+    server
+        .sql("INSERT INTO parted VALUES (1); INSERT INTO t VALUES (1)")
+        .await?;
+    before_row(&consumer, 1).await?;
+    server.sql("ALTER TABLE parted RENAME TO renamed; INSERT INTO renamed VALUES (2); INSERT INTO t VALUES (2)").await?;
+    before_row(&consumer, 2).await?;
+    assert_eq!(consumer.rows("renamed").len(), 1);
+
+    server
+        .sql("CREATE TABLE late PARTITION OF renamed DEFAULT; INSERT INTO renamed VALUES (20)")
+        .await?;
+    node.until_logged("lacks the earlier rows of public.late")
+        .await?;
+    node.run("source show other # PGC-S94").await?;
+    Ok(())
+}

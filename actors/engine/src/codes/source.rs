@@ -20,6 +20,7 @@ pub const ALL: &[&ErrorCode] = &[
     &SLOT_OTHER_PLUGIN,
     &PGLOGICAL_UNUSABLE,
     &PGLOGICAL_TABLES,
+    &PGLOGICAL_LATE,
     &TYPE_UNKNOWN,
     &SLOT_OTHER_DATABASE,
     &SLOT_EXISTS,
@@ -752,4 +753,13 @@ pub const PARTITION_IDENTITY: ErrorCode = ErrorCode {
            partitions.",
     next: "Run the statements shown in the warning, or give each partition an identity index on the table's \
            key. Then resync the table in each sink.",
+};
+
+pub const PGLOGICAL_LATE: ErrorCode = ErrorCode {
+    code: "PGC-S94",
+    title: "a table had rows before pglogical_output began to send it",
+    text: "The node adds a new table or partition to the replication set within seconds, or when the source is \
+           read again. The plugin does not send the changes from before that moment.",
+    next: "Send the table's rows: `pgcapture dump start NAME --table SCHEMA.TABLE`. Create partitions before \
+           they get rows. `pgcapture source pause NAME` and `pgcapture source resume NAME` clear the warning.",
 };

@@ -72,6 +72,8 @@ struct Session {
     /// The commit LSN and XID of the open transaction.
     transaction: Option<(Lsn, u32)>,
     is_restart_due: bool,
+    /// A two-phase slot has sent DDL at its `PREPARE`. The cache keeps its effect even after a rollback.
+    has_prepared_ddl: bool,
     /// Bounded by the decoder, which holds the same relations and enforces the limit.
     tables: BTreeMap<u32, Table>,
     /// The last two relations described since the last row. pgoutput describes a partition root
@@ -135,6 +137,13 @@ impl CacheGuard {
         mem::take(&mut self.misnamed).into_iter().collect()
     }
 
+    /// Notes that the last Relation message has described a partition under the name of its root.
+    /// pgoutput shows that by describing both tables, and pglogical does not.
+    pub const fn mark_root(&mut self) {
+        let [_, last] = self.session.described;
+        self.session.described = [last; 2];
+    }
+
     /// Observes the session's next message. `lsn` is the LSN that the server sent with it.
     #[inline]
     pub fn observe(&mut self, lsn: Lsn, message: &[u8]) -> Action {
@@ -171,6 +180,9 @@ impl CacheGuard {
             Some(b'B' | b'C') => match Message::parse(message) {
                 Ok(Message::Begin(begin)) => {
                     session.transaction = Some((begin.final_lsn, begin.xid));
+                    if session.has_prepared_ddl && session.start < begin.final_lsn {
+                        return self.restart(begin.final_lsn);
+                    }
                 }
                 Ok(Message::Commit(commit)) => {
                     session.transaction = None;
@@ -213,6 +225,7 @@ impl CacheGuard {
     #[cold]
     fn ddl(&mut self, message: &[u8]) -> Option<Action> {
         let session = &mut self.session;
+        session.has_prepared_ddl |= session.transaction.is_none();
         let ((commit, _), (_, column)) = session.transaction.zip(session.ddl_log)?;
         let Ok(Message::Insert(row)) = Message::parse(message) else {
             return None;

@@ -32,6 +32,8 @@ pub struct Translated {
     /// A Relation message to send first. Empty if none is needed.
     relation: Vec<u8>,
     message: Vec<u8>,
+    /// Whether the message describes a partition under the name of its root.
+    pub is_of_root: bool,
     /// Columns whose type is unknown from this message on, as `schema.table.column`.
     pub untyped: Vec<String>,
     /// The table that the message truncates. The TRUNCATE is emitted only if
@@ -103,6 +105,7 @@ impl Translator {
         out.message.clear();
         out.untyped.clear();
         out.truncated = None;
+        out.is_of_root = catalog.is_some_and(|table| table.root.is_some());
         // pglogical sends an empty message for an origin whose name no longer exists.
         let kind = message.first().copied().unwrap_or(b'O');
         let written = match kind {

@@ -27,6 +27,8 @@ pub struct Transcoder {
     /// The column type OIDs of each relation, from its latest description.
     relations: HashMap<u32, Vec<u32>>,
     message: Vec<u8>,
+    /// An unknown type inside a value of `message`.
+    unknown: Option<u32>,
 }
 
 /// A relation uses a type that was created after the types were loaded.
@@ -43,6 +45,7 @@ impl Transcoder {
             shapes,
             relations: HashMap::new(),
             message: Vec::new(),
+            unknown: None,
         }
     }
 
@@ -52,6 +55,11 @@ impl Transcoder {
         if !self.shapes.has(oid) {
             self.shapes.insert(oid, shape);
         }
+    }
+
+    /// Keeps the types that have been dropped since `earlier` was created. Older rows still have them.
+    pub fn keep_types_of(&mut self, earlier: Self) {
+        self.shapes.add_dropped(earlier.shapes);
     }
 
     /// Replaces the type OID `oid` with `to` inside arrays and composites. Rows read from a logical
@@ -65,7 +73,7 @@ impl Transcoder {
     ///
     /// # Errors
     ///
-    /// Returns [`UnknownType`] for a Relation message with an unknown type. The caller must reload
+    /// Returns [`UnknownType`] for a relation or a value with an unknown type. The caller must reload
     /// the types from the server.
     pub fn message<'a>(&'a mut self, message: &'a [u8]) -> Result<&'a [u8], UnknownType> {
         self.message.clear();
@@ -78,6 +86,9 @@ impl Transcoder {
             Some(b'Y' | b'O' | b'M') => self.names(message),
             _ => false,
         };
+        if let Some(oid) = self.unknown.take() {
+            return Err(UnknownType(oid));
+        }
         Ok(if is_written { &self.message } else { message })
     }
 
@@ -176,7 +187,8 @@ impl Transcoder {
     /// Writes a length-prefixed value. A value without a type is treated as text.
     fn value(&mut self, type_oid: Option<u32>, value: &[u8]) {
         let out = &mut self.message;
-        values::put(self.charset, &self.shapes, type_oid, value, out);
+        self.unknown =
+            values::put(self.charset, &self.shapes, type_oid, value, out).or(self.unknown);
     }
 }
 

@@ -194,8 +194,16 @@ fn members(set: &str) -> String {
     )
 }
 
-/// Synchronizes the slot's replication set, if it has one, with the publication. Returns the tables
-/// that a set cannot accept.
+/// The tables, as SQL names, for which a replication set does not deliver what its publication would.
+#[derive(Debug, Default)]
+pub struct Mirrored {
+    /// The set cannot accept these tables.
+    pub rejected: Vec<String>,
+    /// These tables have just joined the set, and already had rows.
+    pub incomplete: Vec<String>,
+}
+
+/// Synchronizes the slot's replication set, if it has one, with the publication.
 ///
 /// # Errors
 ///
@@ -204,22 +212,30 @@ pub async fn mirror(
     connection: &mut Connection,
     slot: &str,
     publication: &str,
-) -> Result<Vec<String>, PgError> {
+) -> Result<Mirrored, PgError> {
     let Some(set) = selection_of_slot(connection, slot)
         .await?
         .and_then(|it| it.set)
     else {
-        return Ok(Vec::new());
+        return Ok(Mirrored::default());
     };
+    let (members, published) = (members("$1::name"), published("$2"));
+    let before: Vec<u32> = connection.query_column(&members, &[&set]).await?;
     connection
         .batch_execute(&mirror_sql(&set, publication))
         .await?;
-    let (members, published) = (members("$1::name"), published("$2"));
+    let joined = format!(
+        "SELECT id::regclass::text FROM ({members} EXCEPT SELECT unnest($2)) joined (id) \
+         WHERE pg_relation_size(id) > 0 AND id::regclass::text <> 'pgcapture.ddl_logs' ORDER BY id"
+    );
     let sql = format!(
         "SELECT c.oid::regclass::text FROM {published} AND c.relkind = 'r' \
          AND c.oid NOT IN ({members}) ORDER BY c.oid"
     );
-    connection.query_column(&sql, &[&set, &publication]).await
+    Ok(Mirrored {
+        incomplete: connection.query_column(&joined, &[&set, &before]).await?,
+        rejected: connection.query_column(&sql, &[&set, &publication]).await?,
+    })
 }
 
 /// Returns the `tables`, given as SQL names, that a replication set cannot accept.

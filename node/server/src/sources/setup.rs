@@ -12,7 +12,7 @@ use pgcapture_actors::{
     postgres::{
         Config, Connection, PgError, Replication,
         catalog::{
-            self, PreflightRequest, SlotState, SourceRequest, Standbys, drop_slot,
+            self, PreflightRequest, SlotState, SourceRequest, Standbys, drop_slot, filtered_tables,
             pglogical::{self, drop_set},
             plan_source, preflight, server_info, standbys, try_replication,
         },
@@ -262,6 +262,19 @@ impl SourcePlan {
         let mut connection = Connection::connect(config, Replication::Off).await?;
         let selection = pglogical::selection(&mut connection, slot).await?;
         let ineligible = pglogical::ineligible_tables(&mut connection, &self.tables).await?;
+        if !filtered_tables(&mut connection, publication)
+            .await?
+            .is_empty()
+        {
+            let text = format!(
+                "pglogical_output ignores the row filters and column lists of publication {publication}"
+            );
+            // A slot that is in use has always been read without them.
+            match self.creates_slot {
+                true => self.fail(&source::PGLOGICAL_TABLES, text),
+                false => self.warn(&source::PGLOGICAL_TABLES, text),
+            }
+        }
         let existing = (!self.creates_slot).then_some(slot);
         if let Err(problem) = pglogical::try_plugin(connection, existing, &selection).await {
             self.fail(problem.error_code(), problem.to_string());

@@ -2,6 +2,9 @@
 
 use std::collections::HashMap;
 
+/// Every temporary table has a type, so dropped types could add up without this limit.
+const DROPPED_MAX: usize = 100_000;
+
 /// The layout of a type's binary format, in enough detail to find text in the database's encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
@@ -69,6 +72,13 @@ impl Shapes {
     #[must_use]
     pub fn has(&self, oid: u32) -> bool {
         self.known.contains_key(&oid)
+    }
+
+    pub(super) fn add_dropped(&mut self, earlier: Self) {
+        if earlier.known.len() <= self.known.len() + DROPPED_MAX {
+            let current = std::mem::replace(&mut self.known, earlier.known);
+            self.known.extend(current);
+        }
     }
 
     pub(super) fn insert(&mut self, oid: u32, shape: Shape) {

@@ -19,27 +19,31 @@ const VERSION: u8 = 1;
 const PHRASE: u8 = 4;
 
 /// Appends a length-prefixed value. A value without a type is treated as text. A value that does
-/// not match its type's layout is copied unchanged.
+/// not match its type's layout is copied unchanged. Returns the OID of a nested type that is not in
+/// `shapes`, whose values are also copied unchanged.
 pub(super) fn put(
     charset: Charset,
     shapes: &Shapes,
     oid: Option<u32>,
     value: &[u8],
     out: &mut Vec<u8>,
-) {
+) -> Option<u32> {
     let start = out.len();
     let mut writer = Writer {
         charset,
         shapes,
         out,
         depth: 0,
+        unknown: None,
     };
     if writer.member(oid, Some(value)).is_none() {
         out.truncate(start);
         // The cast is safe, because the value arrived with a four-byte length.
         out.extend_from_slice(&(value.len() as u32).to_be_bytes());
         out.extend_from_slice(value);
+        return None;
     }
+    writer.unknown
 }
 
 /// Converts a value from text format to binary format, without changing its encoding. Returns
@@ -73,16 +77,24 @@ struct Writer<'a> {
     shapes: &'a Shapes,
     out: &'a mut Vec<u8>,
     depth: u32,
+    unknown: Option<u32>,
 }
 
 impl Writer<'_> {
+    fn shape(&mut self, oid: u32) -> Shape {
+        if !self.shapes.has(oid) {
+            self.unknown = Some(oid);
+        }
+        self.shapes.of(oid)
+    }
+
     fn value(&mut self, oid: u32, value: &[u8]) -> Option<()> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return None;
         }
         let mut pieces = ByteReader(value);
-        match self.shapes.of(oid) {
+        match self.shape(oid) {
             Shape::Opaque => self.copy(&mut pieces, value.len())?,
             Shape::Text => self.text(pieces.take(value.len())?),
             Shape::VersionedText => {
@@ -165,7 +177,7 @@ impl Writer<'_> {
         let array = RawArray::split(pieces.take(pieces.0.len())?)?;
         let oid = array.element_oid;
         array.put_header(*self.shapes.renumbered.get(&oid).unwrap_or(&oid), self.out);
-        if self.shapes.of(oid) == Shape::Opaque {
+        if self.shape(oid) == Shape::Opaque {
             self.out.extend_from_slice(array.data);
             return Some(());
         }
