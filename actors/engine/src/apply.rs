@@ -41,6 +41,7 @@ pub mod owner_notices;
 
 pub mod fallback;
 
+pub mod database_name;
 pub mod grants;
 pub mod partial_schema;
 pub mod renames;

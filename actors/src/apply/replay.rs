@@ -8,11 +8,16 @@
 use pgcapture_engine::{
     apply::{
         conflict::ConflictKind,
-        ddl::{Context, fills_view, with_login, without_data, without_owners},
+        database_name::without_database,
+        ddl::{
+            Context, fills_view, switches_all_triggers, with_login, without_data, without_owners,
+        },
         effects::{DroppedObject, Effects, Object},
         fallback::{Fallback, FallbackContext, is_transient, is_undefined},
         grants::without_grants,
-        partial_schema::{adapt_alter_table, create_schemas_sql, is_dispensable, may_omit},
+        partial_schema::{
+            adapt_alter_table, create_schemas_sql, is_dispensable, may_omit, sets_schema_owner,
+        },
         renames::Rename,
         role_clause::only_sets_role,
     },
@@ -31,6 +36,7 @@ use crate::postgres::{
     apply::{REPLAY_ROLE, ReplayEffects, RowsWritten},
     catalog::published_tables,
     ddl::is_superuser,
+    quote_ident,
 };
 
 /// Maximum number of objects or facts listed in a conflict.
@@ -51,6 +57,10 @@ pub(super) struct Statement<'a> {
 }
 
 impl Statement<'_> {
+    fn database(&self) -> &str {
+        self.effects.map_or("", |it| &it.database)
+    }
+
     fn relations(&self) -> Vec<TableName> {
         let objects = self.effects.iter().flat_map(|it| &it.objects);
         objects.filter_map(Object::relation).collect()
@@ -98,6 +108,16 @@ impl Writer<'_> {
         &mut self,
         statement: &Statement<'_>,
     ) -> Result<Vec<RowsWritten>, Abort> {
+        if let Some(author) = self.promoted_author(statement).await? {
+            let what = format!(
+                "{}: its author {} is a superuser only on the replica; run ALTER ROLE {1} NOSUPERUSER there",
+                statement.tag,
+                quote_ident(author)
+            );
+            self.handle_ddl_conflict(statement.at, ConflictKind::Ddl { what })
+                .await?;
+            return Ok(Vec::new());
+        }
         let mut undone = Vec::new();
         let rows = self.replay_with_fallbacks(statement, &mut undone).await?;
         if fills_view(statement.tag, statement.sql) && self.options.upstream.is_some() {
@@ -114,6 +134,24 @@ impl Writer<'_> {
             }
         }
         Ok(rows)
+    }
+
+    /// Returns the statement's author if that role would gain a superuser's rights on the replica.
+    async fn promoted_author<'s>(
+        &mut self,
+        statement: &Statement<'s>,
+    ) -> Result<Option<&'s str>, Abort> {
+        let is_restricted =
+            self.options.has_owners && statement.effects.is_some_and(|it| !it.superuser);
+        let Some(author) = statement.context.role.as_deref().filter(|_| is_restricted) else {
+            return Ok(None);
+        };
+        self.begin_ddl().await?;
+        Ok(self
+            .session
+            .is_demotable_superuser(author)
+            .await?
+            .then_some(author))
     }
 
     /// Undoes one more rename that may have committed after the statement ran, and adds it to
@@ -167,6 +205,8 @@ impl Writer<'_> {
             names_drops: statement.drops.is_some(),
             only_sets_role: only_sets_role(statement.sql),
             is_unneeded: !self.options.has_owners && is_dispensable(tag, statement.sql),
+            sets_schema_owner: sets_schema_owner(tag, statement.sql),
+            names_database: without_database(statement.sql, statement.database()) != statement.sql,
             ..self.circumstances(tag)
         };
         self.begin_ddl().await?;
@@ -287,30 +327,12 @@ impl Writer<'_> {
                 return Ok(Vec::new());
             };
             self.log_fallback(statement, &error, fallback);
-            tried.push(fallback);
-            match fallback {
-                Fallback::EmptyStaleTables => attempt.empties_stale = true,
-                Fallback::EmptyTouchedTables => attempt.marks_stale.extend(statement.relations()),
-                Fallback::EmptyPartitions => {
-                    if self
-                        .add_suspect_partitions(statement, &error, &mut attempt)
-                        .await?
-                    {
-                        tried.pop();
-                    }
-                }
-                Fallback::TransferOwnership => {
-                    self.transfer_ownership(statement.relations()).await?;
-                }
-                Fallback::Unrestricted => attempt.is_unrestricted = true,
-                Fallback::AsSuperuser => {
-                    attempt.context.role = None;
-                    self.has_transferred_ownership = false;
-                }
-                Fallback::DropByName => attempt = drop_by_name(statement),
-                Fallback::WithoutData => attempt.sql = without_data(statement.sql),
-                Fallback::Skip => return Ok(Vec::new()),
+            if fallback == Fallback::Skip {
+                return Ok(Vec::new());
             }
+            tried.push(fallback);
+            self.prepare_fallback(statement, &error, &mut tried, &mut attempt)
+                .await?;
         };
         // The search path may have led to an object that only the replica has.
         if rename_count == 0 && self.lacks_objects(statement).await? {
@@ -321,6 +343,46 @@ impl Writer<'_> {
         self.has_stale |= attempt.empties_stale;
         self.renames.record(at, &attempt.sql, &attempt.context);
         self.check(statement, replayed, undone).await
+    }
+
+    /// Changes `attempt` for the last fallback in `tried`, and removes that fallback if it can be repeated.
+    async fn prepare_fallback(
+        &mut self,
+        statement: &Statement<'_>,
+        error: &ServerError,
+        tried: &mut Vec<Fallback>,
+        attempt: &mut Attempt,
+    ) -> Result<(), Abort> {
+        match tried.last() {
+            Some(Fallback::WithoutDatabase) => {
+                attempt.sql = without_database(&attempt.sql, statement.database())
+            }
+            Some(Fallback::EmptyStaleTables) => attempt.empties_stale = true,
+            Some(Fallback::EmptyTouchedTables) => attempt.marks_stale.extend(statement.relations()),
+            Some(Fallback::EmptyPartitions) => {
+                if self
+                    .add_suspect_partitions(statement, error, attempt)
+                    .await?
+                {
+                    tried.pop();
+                }
+            }
+            Some(Fallback::TransferOwnership) => {
+                self.transfer_ownership(statement.relations()).await?
+            }
+            Some(Fallback::Unrestricted) => attempt.is_unrestricted = true,
+            Some(Fallback::AsSuperuser) => {
+                attempt.context.role = None;
+                self.has_transferred_ownership = false;
+            }
+            Some(Fallback::DropByName) => *attempt = drop_by_name(statement),
+            Some(Fallback::WithoutData) => {
+                attempt.sql = without_data(statement.sql);
+                tried.retain(|it| *it != Fallback::WithoutDatabase);
+            }
+            Some(Fallback::Skip) | None => {}
+        }
+        Ok(())
     }
 
     /// Adds the partitions that may have caused `error` to the tables that `attempt` empties.
@@ -495,12 +557,19 @@ impl Writer<'_> {
         if attempt.empties_stale {
             self.session.empty_stale_tables().await?;
         }
+        let mut own_triggers = None;
+        if switches_all_triggers(&attempt.sql) {
+            own_triggers = self.session.own_triggers().await?;
+        }
         let result = self.session.run_ddl_in(
             &attempt.sql,
             Some(&attempt.context),
             attempt.is_unrestricted,
         );
         let mut result = result.await;
+        if let Some(triggers) = own_triggers.filter(|_| result.is_ok()) {
+            self.session.restore_triggers(&triggers).await?;
+        }
         if let Some(uses) = attempt.uses.as_ref().filter(|_| result.is_ok()) {
             result = self.session.check_used(uses).await.and(result);
         }
@@ -521,6 +590,8 @@ impl Writer<'_> {
         // it is the only statement whose text does not name the objects that it drops.
         let is_checked = statement.effects.is_some() || tag == "DROP OWNED";
         dropped.retain(|it| is_checked && !statement.dropped.contains(&it.names));
+        let lists_parts = statement.effects.is_some_and(|it| it.lists_table_parts);
+        dropped.retain(|it| !it.is_table_part() || lists_parts && tag != "ALTER EXTENSION");
         // An update script drops members of its extension, which the source does not record.
         dropped.retain(|it| !(it.is_member && tag == "ALTER EXTENSION"));
         if !dropped.is_empty() {

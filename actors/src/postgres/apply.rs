@@ -35,7 +35,7 @@ pub mod repair;
 pub(crate) use self::hooks::hooks_of_source;
 pub use self::{
     replay::{ReplayEffects, RowsWritten},
-    session::{PipelineError, Session},
+    session::{APPLICATION_PREFIX, PipelineError, Session},
     stale::Refill,
 };
 pub use super::guard::replay_role::REPLAY_ROLE;

@@ -2,6 +2,7 @@
 //! to the node.
 
 mod bad_input;
+mod local_differences;
 mod messages;
 mod migrations;
 mod pair;

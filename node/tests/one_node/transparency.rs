@@ -1,7 +1,7 @@
 //! pgcapture is transparent to the application: a statement that works without it also works with
 //! it, and waits for no additional locks.
 
-use pgcapture_harness::{CommandOutput, Harness, Result, Server, Session};
+use pgcapture_harness::{CommandOutput, Harness, Result, Server, Session, Stop};
 use tokio::process::Command;
 
 use crate::support::setups::{captured_with, with_tables};
@@ -431,10 +431,13 @@ async fn rarer_statements_work_on_each_major() -> Result<()> {
     if server.major() >= 18 {
         server.sql("CREATE TABLE computed (id int PRIMARY KEY, g int GENERATED ALWAYS AS (id) VIRTUAL)").await?;
         server
+            .sql("CREATE TABLE computed_child (PRIMARY KEY (id)) INHERITS (computed)")
+            .await?;
+        server
             .sql("ALTER TABLE computed ALTER g SET EXPRESSION AS (id * 2)")
             .await?;
-        let published = "SELECT count(*) FROM pg_publication_tables WHERE tablename = 'computed'";
-        assert_eq!(server.value(published).await?, "1");
+        let published = "SELECT count(*) FROM pg_publication_tables WHERE tablename ~ 'computed'";
+        assert_eq!(server.value(published).await?, "2");
     }
     assert!(!server.log().contains("WARNING:"), "{}", server.log());
     Ok(())
@@ -524,4 +527,51 @@ async fn set_logged_publishes_a_table_that_is_older_than_the_source() -> Result<
     server.sql("ALTER TABLE filled SET LOGGED").await?;
     node.run("source resume shop").await?;
     server.until(published, "2").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_drop_of_the_identity_index_leaves_the_table_writable() -> Result<()> {
+    let tables = "CREATE TABLE t (id int NOT NULL); CREATE UNIQUE INDEX i ON t (id); \
+         ALTER TABLE t REPLICA IDENTITY USING INDEX i";
+    let Harness { server, .. } = &captured_with(tables, "").await?;
+    let (reader, dropper) = (
+        server.session("postgres").await?,
+        server.session("postgres").await?,
+    );
+    reader.sql("BEGIN; TABLE t").await?;
+    dropper.sql("SET lock_timeout = 100").await?;
+    assert!(dropper.sql("DROP INDEX CONCURRENTLY i").await.is_err());
+    reader.sql("COMMIT").await?;
+    server
+        .until("SELECT relreplident FROM pg_class WHERE relname = 't'", "f")
+        .await?;
+    server.sql("DELETE FROM t").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_with_default_privileges_can_be_dropped_after_a_crash() -> Result<()> {
+    let tables = "CREATE ROLE app; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO app; CREATE TABLE t (id int PRIMARY KEY)";
+    let mut harness = captured_with(tables, "").await?;
+    let server = &mut harness.server;
+    server.restart(Stop::Immediate).await?;
+    let is_known = "SELECT bool_or(name = 'app') FROM pgcapture.ddl_state WHERE kind = 'reader'";
+    server.until(is_known, "t").await?;
+    let retire = "ALTER DEFAULT PRIVILEGES REVOKE ALL ON TABLES FROM app; REVOKE ALL ON t FROM app; DROP ROLE app";
+    server.sql(retire).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repeated_grants_do_not_grow_the_state() -> Result<()> {
+    let Harness { server, .. } =
+        &captured_with("CREATE ROLE app; CREATE TABLE t (id int PRIMARY KEY)", "").await?;
+    let session = server.session("postgres").await?;
+    session
+        .sql(&format!(
+            "BEGIN; {}",
+            "GRANT SELECT ON t TO app; ".repeat(3)
+        ))
+        .await?;
+    let rows = "SELECT count(*) FROM pgcapture.ddl_state WHERE name = 'app'";
+    assert_eq!(session.value(rows).await?, "1");
+    Ok(())
 }

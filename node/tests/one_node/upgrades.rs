@@ -128,7 +128,9 @@ async fn a_slow_cancelled_or_killed_cutover_unblocks_writers() -> Result<()> {
         .node
         .run("upgrade plan shop --to $NEW # waits for this transaction")
         .await?;
-    let as_applier = "SET application_name = 'pgcapture applier shop/shop-upgrade'";
+    let as_applier = "SELECT pg_stat_clear_snapshot(); \
+         SELECT set_config('application_name', application_name, false) \
+         FROM pg_stat_activity WHERE application_name ~ 'applier'";
     holder.sql(as_applier).await?;
     let plan = harness.node.run("upgrade plan shop --to $NEW").await?;
     assert!(!(plan.stdout + &plan.stderr).contains("waits for this"));

@@ -163,6 +163,14 @@ pub fn with_login(statement: &str, login: &str) -> String {
     })
 }
 
+/// Returns whether a statement enables or disables all triggers of a table.
+#[must_use]
+pub fn switches_all_triggers(statement: &str) -> bool {
+    let tokens = upper_tokens(statement);
+    let mut pairs = tokens.windows(2);
+    pairs.any(|it| it == ["TRIGGER", "ALL"] || it == ["TRIGGER", "USER"])
+}
+
 /// Returns whether a statement creates a materialized view with rows.
 #[must_use]
 pub fn fills_view(tag: &str, statement: &str) -> bool {
@@ -285,24 +293,24 @@ pub(super) fn upper_tokens(statement: &str) -> Vec<String> {
 pub(super) fn split(message: &str) -> Vec<&str> {
     let mut statements = Vec::new();
     let (mut start, mut end) = (0, 0);
-    let (mut parentheses, mut blocks) = (0_u32, 0_u32);
+    let (mut parentheses, mut is_in_body) = (0_u32, false);
     let mut before = "";
     for token in Tokens(message) {
         end += token.text.len();
         match token.text {
             "(" => parentheses += 1,
             ")" => parentheses = parentheses.saturating_sub(1),
-            ";" if parentheses == 0 && blocks == 0 => {
+            ";" if parentheses == 0 && !is_in_body => {
                 statements.push(message.get(start..end - 1).unwrap_or_default());
                 start = end;
             }
             word if token.kind == Kind::Word => {
                 let is = |name: &str| word.eq_ignore_ascii_case(name);
-                if is("atomic") && before.eq_ignore_ascii_case("begin") || blocks > 0 && is("case")
-                {
-                    blocks += 1;
-                } else if is("end") {
-                    blocks = blocks.saturating_sub(1);
+                // Both keywords can also be the names of columns.
+                if is("atomic") && before.eq_ignore_ascii_case("begin") {
+                    is_in_body = true;
+                } else if is("end") && (before == ";" || before.eq_ignore_ascii_case("atomic")) {
+                    is_in_body = false;
                 }
             }
             _ => {}
@@ -490,7 +498,7 @@ mod tests {
     fn a_query_is_split_into_statements_as_postgres_splits_it() {
         for whole in [
             "CREATE FUNCTION f() RETURNS int LANGUAGE plpgsql AS $a$ BEGIN; $$;$$ END $a$",
-            "CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT CASE 1 WHEN 1 THEN 2 END; SELECT 1; END",
+            "CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT CASE 1 WHEN 1 THEN 2 END; SELECT t.end FROM t; END",
             "CREATE RULE r AS ON INSERT TO t DO (NOTIFY a; NOTIFY b)",
             "COMMENT ON TABLE t IS E'it\\'s; /*'",
             "COMMENT ON TABLE \"a;b\" IS 'it''s;'",

@@ -25,6 +25,8 @@ pub struct Effects {
     pub version: u32,
     /// The session's login role.
     pub login: String,
+    /// The name of the source's database. Empty if it was not recorded.
+    pub database: String,
     /// Whether the role that ran the statement was a superuser.
     pub superuser: bool,
     /// Start time of the statement's transaction, in microseconds since 2000-01-01.
@@ -50,6 +52,8 @@ pub struct Effects {
     pub defaults: Option<Defaults>,
     /// The objects that were dropped, each as the parts of its name.
     pub dropped: Vec<Vec<String>>,
+    /// Whether `dropped` includes policies and triggers.
+    pub lists_table_parts: bool,
     /// Statements that drop the objects in `dropped` by name, if they exist.
     pub drops: Option<String>,
     /// Notice: a table has rows that are missing from the change log.
@@ -71,11 +75,11 @@ pub struct Defaults {
     pub privileges: serde_json::Value,
 }
 
-/// A relation, type or routine with its fingerprint.
+/// A relation, type, routine or extension with its fingerprint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Object {
-    /// `relation`, `type` or `routine`.
+    /// `relation`, `type`, `routine` or `extension`.
     pub kind: String,
     pub schema: String,
     pub name: String,
@@ -156,6 +160,12 @@ pub struct DroppedObject {
 }
 
 impl DroppedObject {
+    /// Returns whether the object is a policy or a trigger.
+    #[must_use]
+    pub fn is_table_part(&self) -> bool {
+        matches!(self.kind.as_str(), "policy" | "trigger")
+    }
+
     /// Returns whether the object is in pgcapture's schema.
     #[must_use]
     pub fn is_ours(&self) -> bool {

@@ -8,12 +8,15 @@ const TRANSIENT: [&str; 6] = ["08", "40", "53", "57", "580", "55P03"];
 const CAUSED_BY_ROWS: [&str; 3] = ["22", "23", "P0"];
 /// SQLSTATEs of a relation, function, schema or other object that does not exist.
 const UNDEFINED: [&str; 4] = ["42P01", "42883", "3F000", "42704"];
+const FEATURE_NOT_SUPPORTED: &str = "0A000";
 const FOREIGN_KEY_VIOLATION: &str = "23503";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 /// An alternative way to reach the outcome that a statement had on the source. Each is tried once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fallback {
+    /// Remove the name of the source's database from qualified names.
+    WithoutDatabase,
     /// Empty the tables that are already stale, because the statement validated rows that the
     /// source does not have.
     EmptyStaleTables,
@@ -61,6 +64,10 @@ pub struct FallbackContext<'a> {
     pub only_sets_role: bool,
     /// Whether the statement affects only objects that this replica does not need.
     pub is_unneeded: bool,
+    /// Whether the statement does nothing but change the owner of a schema.
+    pub sets_schema_owner: bool,
+    /// Whether a name in the statement may start with the source's database.
+    pub names_database: bool,
 }
 
 /// Returns whether an error is transient, so that the same statement can be retried later.
@@ -89,6 +96,10 @@ impl FallbackContext<'_> {
         let lacks_object = is_denied || is_undefined(sqlstate);
         let is_drop = self.names_drops && self.tag.starts_with("DROP ");
         let fallbacks = [
+            (
+                Fallback::WithoutDatabase,
+                self.names_database && sqlstate == FEATURE_NOT_SUPPORTED,
+            ),
             (Fallback::EmptyStaleTables, is_of_rows),
             (
                 Fallback::EmptyTouchedTables,
@@ -105,7 +116,9 @@ impl FallbackContext<'_> {
             (Fallback::WithoutData, makes_view),
             (
                 Fallback::Skip,
-                self.is_optional() || self.is_unneeded && is_undefined(sqlstate),
+                self.is_optional()
+                    || self.is_unneeded && is_undefined(sqlstate)
+                    || self.sets_schema_owner && !self.has_owners,
             ),
         ];
         let mut possible = fallbacks.into_iter().filter(|(_, applies)| *applies);

@@ -31,6 +31,12 @@ pub fn is_dispensable(tag: &str, sql: &str) -> bool {
     }
 }
 
+/// Returns whether a statement is `ALTER SCHEMA … OWNER TO`. The replay role does not own `public`.
+#[must_use]
+pub fn sets_schema_owner(tag: &str, sql: &str) -> bool {
+    tag == "ALTER SCHEMA" && upper_tokens(sql).windows(2).any(|it| it == ["OWNER", "TO"])
+}
+
 /// Returns whether a replica can do without a statement if it has none of the statement's objects.
 #[must_use]
 pub fn may_omit(tag: &str, effects: &Effects) -> bool {

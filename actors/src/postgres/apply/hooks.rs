@@ -37,7 +37,7 @@ const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.hooks \
 const IDENTITY: &str = "kind || ' ' || (pg_identify_object(classid, objid, 0)).identity";
 
 /// Returns a statement that records the hooks created or enabled by the open transaction as the
-/// source's.
+/// source's, except those that [`Session::restore_triggers`] has enabled.
 pub(in crate::postgres) fn remember_new_hooks_sql() -> String {
     let new = format!(
         "FROM ({FIRING}) h WHERE root = objid AND age(written) <= 0 AND age(written) > -10000000"
@@ -46,7 +46,7 @@ pub(in crate::postgres) fn remember_new_hooks_sql() -> String {
     format!(
         "DO $hooks$ BEGIN IF EXISTS (SELECT {new}) THEN {TABLE}; {grant}; \
          INSERT INTO pgcapture.hooks SELECT classid, objid, true {new} \
-         ON CONFLICT (classid, objid) DO UPDATE SET is_of_source = true; END IF; END $hooks$"
+         ON CONFLICT (classid, objid) DO UPDATE SET is_of_source = true WHERE age(hooks.xmin) > 0; END IF; END $hooks$"
     )
 }
 
@@ -124,6 +124,28 @@ impl Session {
             .batch_execute(&remember_new_hooks_sql())
             .await?;
         self.load_hooks().await
+    }
+
+    /// Returns the replica's own firing triggers for [`Self::restore_triggers`], if it has any.
+    pub(crate) async fn own_triggers(&mut self) -> Result<Option<String>, PgError> {
+        let mut sql = format!("SELECT jsonb_agg(h)::text FROM ({FIRING}) h WHERE kind = 'TRIGGER'");
+        if has_table(&mut self.connection, "pgcapture.hooks").await? {
+            sql.push_str(" AND (classid, root) NOT IN (SELECT classid, objid FROM pgcapture.hooks WHERE is_of_source)");
+        }
+        self.connection.query_value(&sql, &[]).await
+    }
+
+    /// Enables the replica's own triggers again after a statement on all triggers of a table.
+    pub(crate) async fn restore_triggers(&mut self, triggers: &str) -> Result<(), PgError> {
+        let sql = "SELECT format('ALTER TABLE ONLY %s ENABLE %s TRIGGER %I; INSERT INTO pgcapture.hooks \
+              VALUES (%s, %s, false) ON CONFLICT (classid, objid) DO UPDATE SET is_of_source = false', \
+              tgrelid::regclass, CASE state WHEN 'A' THEN 'ALWAYS' ELSE 'REPLICA' END, tgname, classid, objid) \
+             FROM jsonb_to_recordset($1::jsonb) h (classid oid, objid oid, state text) \
+             JOIN pg_trigger ON oid = objid WHERE tgenabled::text <> state";
+        let mut statements = vec![TABLE.to_owned(), grant_to_owner_sql(&["hooks"])];
+        let restores: Vec<String> = self.connection.query_column(sql, &[&triggers]).await?;
+        statements.extend(restores);
+        self.run_own_ddl(statements).await
     }
 
     /// Loads the source's hooks. Call only while no hook is muted.

@@ -54,6 +54,11 @@ const DROPPED: &str = "WITH locked AS MATERIALIZED (\
        JOIN pg_proc p ON p.tableoid = classid AND p.oid = objid \
       UNION ALL SELECT 'type', classid, objid, typnamespace, ARRAY[typname] FROM gone \
        JOIN pg_type t ON t.tableoid = classid AND t.oid = objid \
+      UNION ALL SELECT 'policy', classid, objid, relnamespace, ARRAY[relname, polname] FROM gone \
+       JOIN pg_policy p ON p.tableoid = classid AND p.oid = objid JOIN pg_class c ON c.oid = polrelid \
+      UNION ALL SELECT 'trigger', classid, objid, relnamespace, ARRAY[relname, tgname] FROM gone \
+       JOIN pg_trigger g ON g.tableoid = classid AND g.oid = objid JOIN pg_class c ON c.oid = tgrelid \
+       WHERE NOT tgisinternal AND tgparentid = 0 \
       UNION ALL SELECT 'schema', classid, objid, objid, '{}' FROM gone \
        JOIN pg_namespace s ON s.tableoid = classid AND s.oid = objid \
       UNION ALL SELECT 'extension', classid, objid, NULL, ARRAY[extname] FROM gone \
@@ -266,6 +271,14 @@ impl Session {
         Ok(facts)
     }
 
+    /// Returns whether a role is a superuser other than the session's role and the bootstrap superuser,
+    /// which both must remain superusers.
+    pub(crate) async fn is_demotable_superuser(&mut self, role: &str) -> Result<bool, PgError> {
+        let sql = "SELECT EXISTS (SELECT FROM pg_roles \
+             WHERE rolname = $1::name AND rolsuper AND oid >= 16384 AND rolname <> session_user)";
+        self.connection.query_value(sql, &[&role]).await
+    }
+
     /// Returns whether any of the objects exists.
     pub(crate) async fn has_any(&mut self, objects: &[Object]) -> Result<bool, PgError> {
         let sql = format!("SELECT EXISTS ({})", subjects_sql(objects));
@@ -291,10 +304,11 @@ fn subjects_sql(objects: &[Object]) -> String {
     format!(
         "SELECT n, kind, id, true AS has_clock \
          FROM jsonb_to_recordset({names}) o (n int, kind text, schema name, name name) \
-         JOIN pg_namespace s ON nspname = schema, LATERAL (\
+         LEFT JOIN pg_namespace s ON nspname = schema, LATERAL (\
           SELECT oid FROM pg_class WHERE kind = 'relation' AND relname = name AND relnamespace = s.oid \
           UNION ALL SELECT oid FROM pg_type WHERE kind = 'type' AND typname = name AND typnamespace = s.oid \
-          UNION ALL SELECT oid FROM pg_proc WHERE kind = 'routine' AND proname = name AND pronamespace = s.oid\
+          UNION ALL SELECT oid FROM pg_proc WHERE kind = 'routine' AND proname = name AND pronamespace = s.oid \
+          UNION ALL SELECT oid FROM pg_extension WHERE kind = 'extension' AND extname = name\
          ) found (id)"
     )
 }

@@ -38,6 +38,9 @@ use crate::postgres::{
     quote_literal,
 };
 
+/// The start of an applier's `application_name`. The applier's ID follows.
+pub const APPLICATION_PREFIX: &str = "pgcapture applier ";
+
 /// Session settings for applying changes. Triggers and foreign keys are off because they already
 /// ran on the source. Asynchronous commit is safe: a crash loses the position together with the
 /// rows it covers, and those rows are applied again. `track_counts` shows the tables that replayed DDL has
@@ -117,7 +120,7 @@ impl Session {
         id: &str,
         former: Option<i32>,
     ) -> Result<Self, PositionError> {
-        let name = format!("pgcapture applier {id}");
+        let name = format!("{APPLICATION_PREFIX}{id}");
         let config = config.clone().with_application_name(name).on_primary();
         let mut connection = Connection::connect(&config, Replication::Off).await?;
         connection.enable_disconnect_check().await?;

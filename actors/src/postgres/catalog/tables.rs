@@ -61,11 +61,12 @@ const TABLES: &str = "\
 
 /// The catalogs that determine which tables are captured. Temporary tables are excluded because
 /// they change constantly and are never captured.
-const CATALOGS: [&str; 10] = [
+const CATALOGS: [&str; 11] = [
     "pg_class WHERE relkind IN ('r', 'p', 'f') AND relpersistence <> 't'",
     "pg_constraint WHERE contype = 'p' AND connamespace NOT IN \
      (SELECT oid FROM pg_namespace WHERE nspname LIKE 'pg\\_temp\\_%')",
     "pg_namespace WHERE nspname NOT LIKE 'pg\\_%'",
+    "pg_index WHERE indisreplident",
     "pg_inherits",
     "pg_publication",
     "pg_publication_rel",

@@ -13,7 +13,7 @@ $function$;
 
 -- Lets the roles that can dump the database read our tables, which pg_dump locks like all others: the owner of the
 -- database, and each role that may read all other tables. Other roles may not, because statements can hold secrets.
--- State of kind `reader` lists the grants that this function has made, and that it takes back.
+-- State of kind `reader` lists the grants of these roles, which this function takes back.
 CREATE OR REPLACE FUNCTION pgcapture.update_readers()
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
@@ -37,6 +37,11 @@ BEGIN
             INSERT INTO pgcapture.ddl_state (kind, relation, name) VALUES ('reader', ours, reader);
         END IF;
     END LOOP;
+    -- A crash or a failover empties the state, and a role can be renamed.
+    INSERT INTO pgcapture.ddl_state (kind, relation, name) SELECT 'reader', oid, pg_get_userbyid(grantee)::text
+    FROM pg_class, aclexplode(relacl) WHERE relnamespace = 'pgcapture'::regnamespace AND relname ~ '^ddl_'
+    AND privilege_type = 'SELECT' AND grantee <> relowner AND pg_get_userbyid(grantee) = ANY (readers)
+    EXCEPT SELECT kind, relation::oid, name FROM pgcapture.ddl_state WHERE kind = 'reader';
     FOR reader, ours IN DELETE FROM pgcapture.ddl_state WHERE kind = 'reader' AND name <> ALL (readers)
         RETURNING name, relation
     LOOP
@@ -135,12 +140,25 @@ BEGIN
     END IF;
     -- Replicas need the statements that this runs, also when a switchover calls it.
     PERFORM set_config('pgcapture.replaying', 'off', true);
+    FOR kept IN DELETE FROM pgcapture.ddl_state WHERE kind = 'lost' RETURNING name LOOP
+        PERFORM pgcapture.write_row('-- not recorded', kept.name, NULL::int, NULL::text, NULL::jsonb);
+    END LOOP;
     PERFORM pgcapture.check_owners();
     PERFORM pgcapture.remember_owners(true);
     PERFORM pgcapture.remember_grantees();
     PERFORM pgcapture.update_readers();
     -- A partition whose concurrent detach has not finished is no longer published with its parent.
     PERFORM pgcapture.publish_table(inhrelid) FROM pg_inherits WHERE inhdetachpending;
+    -- An interrupted DROP INDEX CONCURRENTLY leaves the index of a replica identity invalid.
+    FOR kept IN SELECT oid FROM pg_class c WHERE relreplident = 'i'
+        AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisreplident AND indisvalid)
+        AND EXISTS (SELECT FROM pg_publication_rel WHERE prpubid = id AND prrelid = ANY (pgcapture.with_ancestors(c.oid)))
+    LOOP
+        EXIT WHEN NOT pgcapture.block_grants();
+        -- Without the lock, keep_writable() would stop capturing the table.
+        PERFORM pgcapture.keep_writable(kept.oid)
+        WHERE pgcapture.run_own(format('LOCK TABLE ONLY %s', kept.oid::regclass), false);
+    END LOOP;
     members := ARRAY(SELECT prrelid FROM pg_publication_rel WHERE prpubid = id);
     PERFORM pgcapture.check_files(members, has_replicas);
     PERFORM pgcapture.note_files(members);
@@ -203,13 +221,14 @@ BEGIN
     LOOP
         EXECUTE format('ALTER FUNCTION %s SET quote_all_identifiers = off', object);
     END LOOP;
-    -- Default privileges may have given other roles the right to put triggers on our tables.
+    -- Default privileges may have given other roles the right to change our tables. An administrator may have
+    -- allowed a role to prune the recorded statements.
     FOR object, grantee_name IN SELECT DISTINCT
-            CASE relkind WHEN 'S' THEN 'USAGE, UPDATE ON SEQUENCE '
-                ELSE 'INSERT, UPDATE, REFERENCES, TRIGGER ON ' END || oid::regclass,
+            privilege_type || CASE relkind WHEN 'S' THEN ' ON SEQUENCE ' ELSE ' ON ' END || oid::regclass,
             CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
         FROM pg_class, aclexplode(relacl)
-        WHERE relnamespace = 'pgcapture'::regnamespace AND relname ~ '^ddl_' AND grantee <> relowner
+        WHERE relnamespace = 'pgcapture'::regnamespace AND relname ~ '^ddl_' AND grantee <> relowner AND privilege_type <> 'SELECT'
+        AND (relname <> 'ddl_logs' OR privilege_type NOT IN ('DELETE', 'TRUNCATE') OR pgcapture.is_new_table(oid))
     LOOP
         EXECUTE format('REVOKE %s FROM %s CASCADE', object, grantee_name);
     END LOOP;

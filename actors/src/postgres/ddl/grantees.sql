@@ -35,24 +35,31 @@ $function$;
 -- Notes the roles that the running statement may have paired with another owner. Finding the pairs would scan the catalog.
 CREATE OR REPLACE FUNCTION pgcapture.note_grantees(tag text, words text)
 RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    roles text[];
 BEGIN
     IF current_setting('transaction_isolation') = 'serializable' THEN
         RETURN;
     ELSIF tag = 'GRANT' THEN
-        INSERT INTO pgcapture.ddl_state (kind, name) SELECT 'grantee', rolname FROM pg_roles
-        WHERE position(lower(rolname) IN lower(words)) > 0;
+        SELECT array_agg(rolname) INTO roles FROM pg_roles WHERE position(lower(rolname) IN lower(words)) > 0;
     ELSIF tag ~ '^(CREATE|SELECT INTO)' THEN
-        INSERT INTO pgcapture.ddl_state (kind, name) SELECT DISTINCT 'grantee', pg_get_userbyid(grantee)
+        SELECT array_agg(DISTINCT pg_get_userbyid(grantee)) INTO roles
         FROM pg_default_acl, aclexplode(defaclacl)
         WHERE pg_get_userbyid(defaclrole) = current_setting('pgcapture.caller_role', true) AND grantee NOT IN (0, defaclrole);
     ELSIF words ~* '[[:<:]]owner[[:space:]]+to[[:>:]]' THEN
         -- A sequence changes its owner with its table.
-        INSERT INTO pgcapture.ddl_state (kind, name) SELECT DISTINCT 'grantee', pg_get_userbyid(grantee_id)
+        SELECT array_agg(DISTINCT pg_get_userbyid(grantee_id)) INTO roles
         FROM pg_event_trigger_ddl_commands() c, LATERAL (SELECT c.classid, c.objid UNION ALL
             SELECT d.classid, d.objid FROM pg_depend d WHERE refclassid = c.classid AND refobjid = c.objid AND deptype <> 'n') part,
             LATERAL (SELECT refobjid AS grantee_id FROM pg_shdepend d
                 WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database())
                 AND d.classid = part.classid AND d.objid = part.objid AND deptype = 'a' OFFSET 0) granted;
+    END IF;
+    IF roles IS NOT NULL THEN
+        -- A role's earlier row is replaced and not reused, because the node could delete it before this transaction commits.
+        PERFORM pgcapture.forget_rows(ARRAY(
+            SELECT ctid FROM pgcapture.ddl_state WHERE kind = 'grantee' AND object IS NULL AND name = ANY (roles)));
+        INSERT INTO pgcapture.ddl_state (kind, name) SELECT 'grantee', unnest(roles);
     END IF;
 END
 $function$;

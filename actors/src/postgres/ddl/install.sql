@@ -158,8 +158,7 @@ BEGIN
                     IF kind = 'rule' THEN
                         depth := length(replace(bare, ')', '')) - length(replace(bare, '(', ''));
                     ELSIF bare ~* '[[:<:]]begin[[:space:]]+atomic[[:>:]]' THEN
-                        SELECT coalesce(sum(CASE lower(word[1]) WHEN 'end' THEN -1 ELSE 1 END), 0) INTO depth
-                        FROM regexp_matches(bare, '[[:<:]](begin|case|end)[[:>:]]', 'gi') word;
+                        depth := (bare !~* '(;|[[:<:]]begin[[:space:]]+atomic)[[:space:]]*end[[:space:]]*$')::int;
                     ELSE
                         depth := 0;
                     END IF;
@@ -242,13 +241,20 @@ BEGIN
         IF head !~ '^[( ]*(SELECT|WITH)[[:>:]]' THEN
             RETURN false;
         END IF;
-        bare := ltrim(regexp_replace(words, $re$'[^']*'|"[^"]*"$re$, '_', 'g'), E' \t\n\r\f\x0B(');
+        bare := ltrim(regexp_replace(words, $re$'[^']*'|"[^"]*"$re$, ' _ ', 'g'), E' \t\n\r\f\x0B(');
         WHILE bare ~ '[(][^()]*[)]' LOOP
-            bare := regexp_replace(bare, '[(][^()]*[)]', '_', 'g');
+            bare := regexp_replace(bare, '[(][^()]*[)]', ' _ ', 'g');
         END LOOP;
-        RETURN bare ~* '[[:<:]]into[[:>:]]';
+        -- In WITH … INSERT INTO and MERGE INTO, no SELECT precedes the keyword outside parentheses.
+        RETURN bare ~* '[[:<:]]select[[:>:]].*[[:<:]]into[[:>:]]';
     ELSIF tag IN ('GRANT', 'REVOKE') THEN
-        RETURN head ~ ('^' || tag || ' .* ON (?!DATABASE |TABLESPACE |PARAMETER )');
+        IF head !~ ('^' || tag || '[[:>:]]') THEN
+            RETURN false;
+        END IF;
+        bare := regexp_replace(words, '"[^"]*"', ' _ ', 'g');
+        -- These three keywords can also be the names of tables.
+        RETURN bare ~* '[[:<:]]on[[:>:]]' AND bare !~* ('[[:<:]]on[[:space:]]+(database|tablespace|parameter)[[:space:]]+'
+            || '(?!(to|from)[[:space:]])[^[:space:],.]');
     ELSIF tag IN ('COMMENT', 'SECURITY LABEL') THEN
         RETURN head ~ ('^' || tag || ' (FOR [^ ]+ )?ON (?!DATABASE |TABLESPACE |ROLE |EVENT TRIGGER )');
     END IF;
@@ -383,7 +389,7 @@ BEGIN
         place := coalesce(substring(current_setting(setting, true) FROM '^[0-9]{1,9}$')::int, 1);
     END IF;
     SELECT * INTO found FROM pgcapture.next_statement(message, tag, has_escapes, place);
-    IF found.statement IS NULL AND found.is_member IS NOT TRUE AND place > 1 THEN
+    IF found.statement IS NULL AND found.is_member IS NOT TRUE AND place > 1 AND caller IS NOT NULL THEN
         -- A function runs the same text again.
         SELECT * INTO found FROM pgcapture.next_statement(message, tag, has_escapes, 1);
     END IF;

@@ -158,6 +158,7 @@ BEGIN
             'bytea_output', 'extra_float_digits', 'transform_null_equals', 'xmlbinary', 'lc_monetary',
             'timezone_abbreviations']) name),
         jsonb_strip_nulls(coalesce(effects, '{}') || jsonb_build_object('version', 2, 'login', session_user,
+            'database', current_database(), 'lists_table_parts', true,
             'began', (extract(epoch FROM transaction_timestamp() - '2000-01-01 UTC') * 1000000)::bigint,
             'defaults', CASE WHEN author IS NOT NULL AND tag ~ '^(CREATE |ALTER TABLE$|NOTICE$)'
                 THEN pgcapture.default_privileges(author) END,
@@ -179,7 +180,8 @@ END
 $function$;
 
 -- Reports that an event trigger has failed. The application's statement goes on: the client and the server's log get
--- a warning, and replicas halt at a row without a statement number.
+-- a warning, and replicas halt at a row without a statement number. If the table is locked, state of kind `lost` makes
+-- the node write that row later.
 CREATE OR REPLACE FUNCTION pgcapture.report_failure(tag text, reason text)
 RETURNS void LANGUAGE plpgsql AS $function$
 BEGIN
@@ -191,7 +193,12 @@ BEGIN
     BEGIN
         PERFORM pgcapture.write_row('-- not recorded', tag, NULL::int, NULL::text, NULL::jsonb);
     EXCEPTION WHEN OTHERS THEN
-        RAISE WARNING 'pgcapture cannot write pgcapture.ddl_logs, so replicas do not learn of this %: %', tag, SQLERRM;
+        BEGIN
+            INSERT INTO pgcapture.ddl_state (kind, name) SELECT 'lost', tag
+            WHERE NOT EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'lost' AND name = tag);
+        EXCEPTION WHEN OTHERS THEN
+            RAISE WARNING 'pgcapture cannot write pgcapture.ddl_logs, so replicas do not learn of this %: %', tag, SQLERRM;
+        END;
     END;
 END
 $function$;
@@ -217,7 +224,7 @@ BEGIN
             'dropped', jsonb_agg(CASE WHEN object_type IN ('type', 'composite type')
                 THEN jsonb_build_array(schema_name, object_name) ELSE to_jsonb(address_names) END)
                 FILTER (WHERE objsubid > 0 OR classid = ANY (
-                    '{pg_class, pg_proc, pg_type, pg_namespace, pg_extension}'::regclass[])),
+                    '{pg_class, pg_proc, pg_type, pg_namespace, pg_extension, pg_policy, pg_trigger}'::regclass[])),
             'drops', string_agg(format('DROP %s IF EXISTS %s CASCADE', keyword, object_identity), '; ')
                 FILTER (WHERE original AND keyword IS NOT NULL))
         FROM pg_event_trigger_dropped_objects(), LATERAL (SELECT CASE
@@ -231,7 +238,7 @@ BEGIN
 END
 $function$;
 
--- In ddl_command_end: lists the relations, types and routines that the statement has touched, with their facts.
+-- In ddl_command_end: lists the relations, types, routines and extensions that the statement has touched, with their facts.
 -- `words` is the statement without its comments.
 CREATE OR REPLACE FUNCTION pgcapture.touched_objects(tag text, words text)
 RETURNS jsonb LANGUAGE plpgsql SET TimeZone = 'UTC' SET DateStyle = 'ISO, MDY' SET IntervalStyle = 'postgres'
@@ -240,7 +247,8 @@ SET quote_all_identifiers = off AS $function$
 #variable_conflict use_column
 DECLARE
     may_add_column constant boolean := tag IN ('ALTER TABLE', 'ALTER TYPE')
-        AND words ~* '[[:<:]]add[[:>:]](?![[:space:]]*(constraint|primary|unique|foreign|check|generated)[[:>:]])';
+        AND words ~* ('[[:<:]]add[[:>:]](?![[:space:]]*(constraint|primary|unique|foreign|check'
+            || '|generated[[:space:]]+(always|by))[[:>:]])');
     -- A newer replica may have a NOT NULL constraint of the name that the statement drops.
     may_drop_not_null constant boolean := words ~* '[[:<:]]drop[[:space:]]+constraint[[:>:]].*_not_null'
         AND current_setting('transaction_isolation') = 'read committed';
@@ -251,16 +259,17 @@ BEGIN
     RETURN (
         WITH RECURSIVE touched (kind, id) AS (
             SELECT CASE classid WHEN 'pg_type'::regclass THEN 'type' WHEN 'pg_proc'::regclass THEN 'routine'
-                ELSE 'relation' END,
+                WHEN 'pg_extension'::regclass THEN 'extension' ELSE 'relation' END,
                 CASE classid
                 WHEN 'pg_class'::regclass THEN coalesce((SELECT indrelid FROM pg_index WHERE indexrelid = objid), objid)
                 WHEN 'pg_trigger'::regclass THEN (SELECT tgrelid FROM pg_trigger WHERE oid = objid)
                 WHEN 'pg_policy'::regclass THEN (SELECT polrelid FROM pg_policy WHERE oid = objid)
                 WHEN 'pg_constraint'::regclass THEN (SELECT conrelid FROM pg_constraint WHERE oid = objid)
                 WHEN 'pg_rewrite'::regclass THEN (SELECT ev_class FROM pg_rewrite WHERE oid = objid AND reads_clock)
-                WHEN 'pg_statistic_ext'::regclass THEN (SELECT stxrelid FROM pg_statistic_ext WHERE oid = objid AND reads_clock)
+                WHEN 'pg_statistic_ext'::regclass THEN (SELECT stxrelid FROM pg_statistic_ext WHERE oid = objid)
                 WHEN 'pg_type'::regclass THEN objid
                 WHEN 'pg_proc'::regclass THEN objid
+                WHEN 'pg_extension'::regclass THEN objid
                 END
             FROM pg_event_trigger_ddl_commands()
             UNION SELECT kind, inhrelid FROM touched JOIN pg_inherits i ON inhparent = id
@@ -274,6 +283,7 @@ BEGIN
                 AND relname = (pg_identify_object_as_address(tableoid, oid, 0)).object_names[2]
                 UNION ALL SELECT typnamespace, typname, false FROM pg_type WHERE kind = 'type' AND oid = id
                 UNION ALL SELECT pronamespace, proname, false FROM pg_proc WHERE kind = 'routine' AND oid = id
+                UNION ALL SELECT extnamespace, extname, false FROM pg_extension WHERE kind = 'extension' AND oid = id
             ) named(namespace, name, is_heap), LATERAL (SELECT nspname FROM pg_namespace WHERE oid = namespace) a
             WHERE nspname !~ '^pg_' AND nspname <> 'pgcapture'
         ), facts AS (
@@ -443,7 +453,7 @@ $function$;
 -- extensions, and objects of this server: publications, subscriptions, user mappings and our own schema.
 CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
--- pgcapture DDL capture, version 10
+-- pgcapture DDL capture, version 11
 DECLARE
     is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
     author text := current_setting('pgcapture.caller_role', true);
@@ -536,7 +546,8 @@ BEGIN
             effects := effects || pgcapture.replay_adjustments(TG_TAG, found.words, effects ->> 'corrections');
         END IF;
         IF TG_TAG = 'ALTER TYPE' AND found.words ~* '[[:<:]](rename[[:space:]]+value|(add|drop|rename)[[:space:]]+attribute)[[:>:]]'
-            OR TG_TAG = 'ALTER TABLE' AND found.words ~* '[[:<:]](add|drop|rename)[[:>:]]'
+            OR TG_TAG = 'ALTER TABLE' AND found.words ~* ('[[:<:]](add|drop|rename)[[:>:]]'
+                || '(?![[:space:]]+(constraint|primary|unique|foreign|check|default|not|to)(?![^[:space:](,"]))')
         THEN
             PERFORM pgcapture.report_type_users();
         END IF;

@@ -514,6 +514,20 @@ BEGIN
 END
 $function$;
 
+-- Returns the table of an ALTER TABLE, followed by the descendants that its SET EXPRESSION also changes.
+CREATE OR REPLACE FUNCTION pgcapture.altered_tables(id oid, words text)
+RETURNS oid[] LANGUAGE plpgsql STABLE AS $function$
+BEGIN
+    IF words !~* '[[:<:]]set[[:space:]]+expression[[:>:]]'
+        OR words ~* '^[[:space:]]*alter[[:space:]]+table([[:space:]]+if[[:space:]]+exists)?[[:space:]]+only[[:>:]]'
+    THEN
+        RETURN ARRAY[id];
+    END IF;
+    RETURN ARRAY(WITH RECURSIVE tree (relid) AS (
+        SELECT id UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = relid) TABLE tree);
+END
+$function$;
+
 -- Runs before every statement.
 CREATE OR REPLACE FUNCTION pgcapture.before_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
@@ -521,6 +535,7 @@ DECLARE
     stack text;
     words text;
     id oid;
+    ids oid[];
     is_waiting boolean := false;
 BEGIN
     stack := pgcapture.call_stack();
@@ -546,9 +561,10 @@ BEGIN
                 AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = id AND attgenerated = 'v'))
         THEN
             is_waiting := true;
-            PERFORM pgcapture.lock_for_removal(id);
+            ids := pgcapture.altered_tables(id, words);
+            PERFORM pgcapture.lock_for_removal(unnest(ids));
             is_waiting := false;
-            PERFORM pgcapture.unpublish_tables(ARRAY[id]);
+            PERFORM pgcapture.unpublish_tables(ids);
         END IF;
     ELSIF TG_TAG IN ('GRANT', 'REVOKE') THEN
         words := (pgcapture.running_statement(stack, TG_TAG, false)).words;
@@ -652,7 +668,7 @@ BEGIN
         AND EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = detached AND pgcapture.is_our_publication(prpubid));
         PERFORM pgcapture.publish_table(detached) FROM pg_class WHERE oid = detached AND pgcapture.is_recent(xmin);
     END IF;
-    PERFORM pgcapture.republish_table(id);
+    PERFORM pgcapture.republish_table(unnest(pgcapture.altered_tables(id, words)));
     -- A table with rows needs a dump in any case, so the node publishes it outside the application's transaction.
     IF sets_logged THEN
         PERFORM pgcapture.publish_later(id) FROM pg_publication p WHERE pgcapture.is_selected(id, p.oid) AND NOT EXISTS (
@@ -680,6 +696,10 @@ BEGIN
             PERFORM pgcapture.report_stale(id, ''::text);
         ELSIF pg_relation_size(id) > 0 AND pg_event_trigger_table_rewrite_reason() & 4 <> 0 THEN
             PERFORM pgcapture.report_conversion(id, TG_TAG, (pgcapture.running_statement(stack, TG_TAG, false)).words);
+        ELSIF pg_relation_size(id) > 0 THEN
+            -- Any other rewrite stores a new column's default in the rows, where the fingerprint does not show it.
+            PERFORM pgcapture.report_stale(id, ''::text)
+            WHERE (pgcapture.running_statement(stack, TG_TAG, false)).words ~* '[[:<:]]add[[:>:]]';
         END IF;
         -- The file that a partition gets now is no sign of TRUNCATE. after_table() notes it.
         IF EXISTS (SELECT FROM pg_class WHERE oid = id AND relispartition) THEN
@@ -707,9 +727,14 @@ BEGIN
     ELSIF TG_TAG IN ('DROP INDEX', 'DROP TYPE', 'DROP DOMAIN', 'DROP COLLATION', 'DROP FUNCTION', 'DROP EXTENSION',
         'DROP SCHEMA', 'DROP OWNED', 'ALTER TYPE')
     THEN
-        -- These may drop a key without naming its table, which they have locked.
+        -- These may drop a key without naming its table, which they have locked. Tables with a plain key are skipped,
+        -- because a long migration has locked many.
         FOR id IN SELECT DISTINCT relation FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'relation'
-            AND mode IN ('AccessExclusiveLock', 'ShareUpdateExclusiveLock') ORDER BY 1
+            AND mode IN ('AccessExclusiveLock', 'ShareUpdateExclusiveLock')
+            AND (SELECT relkind IN ('r', 'p') AND (relreplident <> 'd' OR relispartition
+                OR NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indisvalid AND indimmediate))
+                FROM pg_class c WHERE c.oid = relation)
+            ORDER BY 1
         LOOP
             PERFORM pgcapture.keep_writable(id);
         END LOOP;

@@ -6,6 +6,7 @@ use pgcapture_actors::{
     causes::with_causes,
     postgres::{
         Config, PgError,
+        apply::APPLICATION_PREFIX,
         catalog::{self, PreflightRequest, preflight},
         copy::unsupported,
         ddl::{DdlRecorder, ddl_capture},
@@ -165,7 +166,7 @@ async fn check_features(
         }
     }
     // The applier has caught up before the downtime begins.
-    let applier = format!("pgcapture applier {}/", source.name);
+    let applier = format!("{APPLICATION_PREFIX}{}/", source.name);
     let open = catalog::long_transactions(to.connection()).await?;
     if let Some(open) = open.iter().find(|it| !it.application.starts_with(&applier)) {
         let text = format!(

@@ -53,3 +53,20 @@ async fn forged_messages_trigger_at_most_one_table_recopy() -> Result<()> {
     assert_eq!(versions[0], versions[1]);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_that_a_lock_keeps_from_being_recorded_halts_the_replica() -> Result<()> {
+    let pair = Pair::of("CREATE TABLE done (id int PRIMARY KEY)", "").await?;
+    let source = &pair.harness.server;
+    pair.follow("").await?;
+    pair.until_applied().await?;
+    let holder = source.session("postgres").await?;
+    holder
+        .sql("BEGIN; LOCK pgcapture.ddl_logs IN EXCLUSIVE MODE")
+        .await?;
+    source
+        .sql("SET lock_timeout = 50; ALTER TABLE done ADD v int")
+        .await?;
+    holder.sql("COMMIT").await?;
+    pair.until("halted", "could not record").await
+}

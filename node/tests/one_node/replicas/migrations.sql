@@ -216,3 +216,25 @@ ALTER TABLE "es\c!""a" SET LOGGED;
 CREATE TABLE clock_quoted_call (id int PRIMARY KEY, at timestamptz DEFAULT 'now()');
 -- ====
 CREATE TABLE clock_escaped (id int PRIMARY KEY, at timestamptz[] DEFAULT E'{n\x6fw}');
+-- ====
+-- Statements that must not be mistaken for their neighbours in the query string.
+CREATE TABLE parameter (id int PRIMARY KEY, begin int, "end" int);
+GRANT ALL ON parameter TO heir;
+GRANT SELECT ON done TO heir;
+DO $do$ BEGIN
+    EXECUTE format('GRANT SELECT (%s id) ON parameter TO public; GRANT SELECT ON done TO public', repeat('id, ', 600));
+END $do$;
+CREATE FUNCTION ends() RETURNS int BEGIN ATOMIC SELECT p.end FROM parameter AS p; END;
+CREATE FUNCTION begins() RETURNS int BEGIN ATOMIC SELECT p.begin FROM parameter AS p; END;
+WITH one AS (SELECT 1 AS id) INSERT INTO parameter SELECT id FROM one;
+SELECT id INTO TEMP kept_here FROM parameter;
+-- ====
+ALTER TABLE parameter ADD generated timestamptz DEFAULT now();
+-- ====
+-- A rewrite hides the value of a new column from the fingerprint.
+CREATE ACCESS METHOD other_heap TYPE TABLE HANDLER heap_tableam_handler;
+DO $do$ BEGIN
+    IF current_setting('server_version_num')::int >= 150000 THEN
+        EXECUTE 'ALTER TABLE parameter ADD at timestamptz DEFAULT now(), SET ACCESS METHOD other_heap';
+    END IF;
+END $do$;

@@ -68,7 +68,9 @@ async fn ddl_on_omitted_objects_changes_nothing_on_each_major() -> Result<()> {
          CREATE TABLE t (id int PRIMARY KEY, v numeric, k int CONSTRAINT fk REFERENCES other.t); \
          INSERT INTO t VALUES (1, 1.5); CREATE SCHEMA empty; CREATE VIEW v AS TABLE t; CREATE TYPE e AS ENUM (); \
          CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END'; \
-         CREATE TRIGGER touch BEFORE UPDATE ON t EXECUTE FUNCTION touch(); CREATE POLICY p ON t"
+         CREATE TRIGGER touch BEFORE UPDATE ON t EXECUTE FUNCTION touch(); CREATE POLICY p ON t; \
+         CREATE SCHEMA extensions; CREATE EXTENSION pg_buffercache VERSION '1.2'; \
+         CREATE ROLE app; ALTER SCHEMA public OWNER TO app"
     );
     let pair = Pair::of(&schema, "--tables 'public.*,empty.*'").await?;
     let (source, replica) = (&pair.harness.server, &pair.replica);
@@ -81,6 +83,9 @@ async fn ddl_on_omitted_objects_changes_nothing_on_each_major() -> Result<()> {
         "ALTER TABLE t VALIDATE CONSTRAINT fk; ALTER SCHEMA other RENAME TO moved",
         "CREATE TABLE moved.child (id int REFERENCES moved.old)",
         "ALTER TABLE t DROP CONSTRAINT fk, FORCE ROW LEVEL SECURITY; INSERT INTO t VALUES (2, 1.5)",
+        "ALTER EXTENSION pg_buffercache UPDATE; CREATE STATISTICS moved.s ON id, v FROM moved.old",
+        "CREATE EXTENSION citext SCHEMA extensions; ALTER TABLE done ADD note extensions.citext",
+        "SET ROLE app; ALTER SCHEMA public OWNER TO app",
         "CREATE VIEW w AS TABLE v; ALTER TYPE e ADD VALUE 'a'",
         "SET search_path = empty, public; CREATE TABLE first (id int PRIMARY KEY); INSERT INTO first VALUES (7)",
     ] {

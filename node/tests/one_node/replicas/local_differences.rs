@@ -1,0 +1,71 @@
+//! DDL on a replica that has its own triggers, policies, roles or database name.
+
+use pgcapture_harness::Result;
+
+use super::pair::Pair;
+
+const SCHEMA: &str =
+    "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, tenant int)";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_replicas_own_triggers_and_policies_are_kept_on_each_major() -> Result<()> {
+    let pair = Pair::of(SCHEMA, "").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    pair.follow("--whole-schema").await?;
+    pair.until_applied().await?;
+    let own = "CREATE TABLE audit (id int); CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql \
+          AS 'BEGIN INSERT INTO public.audit VALUES (NEW.id); RETURN NULL; END'; \
+         CREATE TRIGGER audit AFTER INSERT ON t FOR EACH ROW EXECUTE FUNCTION audit(); \
+         ALTER TABLE t ENABLE ALWAYS TRIGGER audit; CREATE POLICY own ON t AS RESTRICTIVE USING (tenant = 1)";
+    replica.sql(own).await?;
+    for statements in [
+        "ALTER TABLE t DISABLE TRIGGER USER; INSERT INTO t VALUES (1); ALTER TABLE t ENABLE TRIGGER ALL",
+        "CREATE POLICY shared ON t; DROP POLICY shared ON t; INSERT INTO t VALUES (2)",
+    ] {
+        source.sql(statements).await?;
+        pair.until_applied().await?;
+    }
+    assert_eq!(replica.value("SELECT sum(id) FROM audit").await?, "3");
+    source.sql("ALTER TABLE t DROP tenant CASCADE").await?;
+    pair.until("halted", "policy public.t.own").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_author_who_is_a_superuser_only_on_the_replica_halts_it() -> Result<()> {
+    let pair = Pair::of(
+        &format!("{SCHEMA}; CREATE ROLE app; GRANT SELECT ON t TO app"),
+        "",
+    )
+    .await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    replica.sql("CREATE ROLE app SUPERUSER").await?;
+    pair.follow("--whole-schema").await?;
+    source
+        .sql("SET ROLE app; GRANT SELECT ON t TO public; RESET ROLE")
+        .await?;
+    pair.until("halted", "NOSUPERUSER").await?;
+    replica.sql("ALTER ROLE app NOSUPERUSER").await?;
+    pair.harness.node.run("replica resume r1").await?;
+    pair.until_applied().await?;
+    let is_public = "SELECT has_table_privilege('public', 't', 'SELECT')";
+    assert_eq!(replica.value(is_public).await?, "f");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn names_with_the_sources_database_work_in_another_database() -> Result<()> {
+    let mut pair = Pair::of(SCHEMA, "").await?;
+    pair.replica.sql("CREATE DATABASE copy").await?;
+    pair.harness.node.set("REPLICA", &pair.replica.url("copy"));
+    pair.follow("").await?;
+    let statements = r#"ALTER TABLE postgres.public.t ADD v int; INSERT INTO t VALUES (1, 1, 7);
+        CREATE VIEW "postgres"."public"."w" AS SELECT v FROM "postgres"."public"."t""#;
+    pair.harness.server.sql(statements).await?;
+    pair.harness
+        .node
+        .run("replica verify r1 --rows-only")
+        .await?;
+    let copy = pair.replica.session("copy").await?;
+    assert_eq!(copy.value("TABLE w").await?, "7");
+    Ok(())
+}
