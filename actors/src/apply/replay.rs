@@ -76,6 +76,8 @@ struct Attempt {
     shadowing: Option<String>,
     /// The objects that must exist afterwards; see [`Effects::uses`].
     uses: Option<serde_json::Value>,
+    /// For a statement on all triggers of a table: the facts that the source has recorded.
+    trigger_facts: Option<Vec<String>>,
     /// Whether to empty the stale tables before the statement runs.
     empties_stale: bool,
     /// Tables to mark as stale before the statement runs.
@@ -558,8 +560,8 @@ impl Writer<'_> {
             self.session.empty_stale_tables().await?;
         }
         let mut own_triggers = None;
-        if switches_all_triggers(&attempt.sql) {
-            own_triggers = self.session.own_triggers().await?;
+        if let Some(facts) = &attempt.trigger_facts {
+            own_triggers = self.session.own_triggers(facts).await?;
         }
         let result = self.session.run_ddl_in(
             &attempt.sql,
@@ -670,7 +672,10 @@ fn first_attempt(statement: &Statement<'_>, circumstances: &FallbackContext<'_>)
         }
         sql.extend(effects.corrections.iter().map(|it| format!("\n; {it}")));
     }
+    let objects = statement.effects.iter().flat_map(|it| &it.objects);
+    let facts = objects.flat_map(|it| &it.facts).map(|it| it.text.clone());
     Attempt {
+        trigger_facts: switches_all_triggers(&sql).then(|| facts.collect()),
         sql,
         context,
         ..Attempt::default()

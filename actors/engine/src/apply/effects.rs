@@ -83,6 +83,8 @@ pub struct Object {
     pub kind: String,
     pub schema: String,
     pub name: String,
+    /// Set for a relation that cannot be captured, such as a view or a composite type.
+    pub is_uncapturable: bool,
     /// The fingerprint, as recorded by the source transaction.
     pub facts: Vec<Fact>,
 }

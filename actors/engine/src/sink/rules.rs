@@ -70,8 +70,8 @@ impl Rules {
         self.patterns().skip(self.tables.len())
     }
 
-    /// Returns whether a table has fewer column rules or filters under the name `new`. If the former
-    /// schema is unknown, it can be the schema of any rule.
+    /// Returns whether a table has fewer column rules or filters under the name `new`, or a column that
+    /// is no longer hidden. If the former schema is unknown, it can be the schema of any rule.
     pub(super) fn is_escaped(&self, former: &TableName, new: &TableName) -> bool {
         let count = |name: &TableName| {
             self.restrictions()
@@ -82,27 +82,33 @@ impl Rules {
             it.matches_table(&former.table) && !it.matches(&new.schema, &new.table)
         };
         let may_have_more = former.schema.is_empty() && self.restrictions().any(may_be_lost);
+        let is_exposed =
+            |it: &ColumnPattern| self.hides(former, &it.column) && !self.hides(new, &it.column);
         count(new) < count(former) + usize::from(may_have_more)
+            || former != new && self.hidden().any(is_exposed)
     }
 
-    /// Returns whether the sink may write tables of the schema `new`, which has fewer column rules or
-    /// filters than the schema `former`.
+    fn hidden(&self) -> impl Iterator<Item = &ColumnPattern> {
+        let masked = self.masks.iter().map(|(pattern, _)| pattern);
+        masked.chain(&self.exclude_columns)
+    }
+
+    /// Returns whether the sink may write a table that loses a rule when its schema is renamed.
     pub(super) fn is_schema_escaped(&self, former: &str, new: &str) -> bool {
-        let count = |schema: &str| {
-            self.restrictions()
-                .filter(|it| it.matches_schema(schema))
-                .count()
+        let name = |schema: &str, table: &str| TableName {
+            schema: schema.to_owned(),
+            table: table.to_owned(),
         };
-        let may_select =
-            self.tables.is_empty() || self.tables.iter().any(|it| it.matches_schema(new));
-        may_select && count(new) < count(former)
+        let mut selected = self.tables.iter().flat_map(|it| it.tables_in(new));
+        let mut restricted = self.restrictions().flat_map(|it| it.tables_in(former));
+        (self.tables.is_empty() || selected.next().is_some())
+            && restricted.any(|table| self.is_escaped(&name(former, table), &name(new, table)))
     }
 
     /// Returns whether a column is masked or excluded.
     pub(super) fn hides(&self, name: &TableName, column: &str) -> bool {
-        let masked = self.masks.iter().map(|(pattern, _)| pattern);
-        let mut hidden = masked.chain(&self.exclude_columns);
-        hidden.any(|it| it.column == column && it.table.matches(&name.schema, &name.table))
+        self.hidden()
+            .any(|it| it.column == column && it.table.matches(&name.schema, &name.table))
     }
 
     /// Returns a pattern of a column rule or filter that names one table, which is not in `captured`.

@@ -128,9 +128,10 @@ impl TablePattern {
         self.splits.iter().any(|way| way.1.matches(table))
     }
 
-    /// Returns whether the pattern matches some table name in this schema.
-    pub(crate) fn matches_schema(&self, schema: &str) -> bool {
-        self.splits.iter().any(|way| way.0.matches(schema))
+    /// Returns the table parts that apply in this schema. Each matches itself as a name.
+    pub(crate) fn tables_in(&self, schema: &str) -> impl Iterator<Item = &str> {
+        let ways = self.splits.iter().filter(|way| way.0.matches(schema));
+        ways.map(|(_, Part::Glob(table) | Part::Name(table))| table.as_str())
     }
 
     /// Returns `(schema, table)` pairs of SQL `LIKE` patterns that together match the same tables.

@@ -117,7 +117,7 @@ impl Encoded {
         let Some(table) = table.filter(|table| table.exactness != Exactness::Key) else {
             return Ok(Transition::Compatible { added: Vec::new() });
         };
-        let shape = Arc::new(Shape::new(table, fields));
+        let shape = Arc::new(Shape::new(table, fields, group.by_oid.as_deref()));
         let by_name = (layout::shapes_by_name(&table.name), &group.by_name);
         let by_oid = (table.oid != 0).then(|| (layout::shapes_by_oid(table.oid), &group.by_oid));
         for (directory, last) in [by_name].into_iter().chain(by_oid) {

@@ -31,12 +31,16 @@ pub(super) enum Transition {
 }
 
 impl Shape {
-    pub(super) fn new(table: &Table, fields: &[(usize, Field)]) -> Self {
+    pub(super) fn new(table: &Table, fields: &[(usize, Field)], before: Option<&Self>) -> Self {
         let key = fields.iter().filter(|(index, _)| table.key.contains(index));
         let mut key: Vec<_> = key.map(|(_, field)| field.name.clone()).collect();
         if fields.is_empty() {
             let columns = table.key.iter().filter_map(|it| table.columns.get(*it));
             key.extend(columns.map(|column| column.name.clone()));
+            // A migration can drop a key and add it again.
+            if let Some(before) = before.filter(|_| key.is_empty()) {
+                key.clone_from(&before.key);
+            }
         }
         key.sort_unstable();
         Self {

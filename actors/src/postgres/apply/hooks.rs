@@ -126,13 +126,20 @@ impl Session {
         self.load_hooks().await
     }
 
-    /// Returns the replica's own firing triggers for [`Self::restore_triggers`], if it has any.
-    pub(crate) async fn own_triggers(&mut self) -> Result<Option<String>, PgError> {
-        let mut sql = format!("SELECT jsonb_agg(h)::text FROM ({FIRING}) h WHERE kind = 'TRIGGER'");
+    /// Returns the replica's own firing triggers for [`Self::restore_triggers`], if it has any. A trigger
+    /// that one of `facts` names exists on the source too, and must get the source's state.
+    pub(crate) async fn own_triggers(
+        &mut self,
+        facts: &[String],
+    ) -> Result<Option<String>, PgError> {
+        let mut sql = format!(
+            "SELECT jsonb_agg(h)::text FROM ({FIRING}) h WHERE kind = 'TRIGGER' AND NOT EXISTS (\
+              SELECT FROM unnest($1) fact WHERE starts_with(fact, format('trigger %I in state', name)))"
+        );
         if has_table(&mut self.connection, "pgcapture.hooks").await? {
             sql.push_str(" AND (classid, root) NOT IN (SELECT classid, objid FROM pgcapture.hooks WHERE is_of_source)");
         }
-        self.connection.query_value(&sql, &[]).await
+        self.connection.query_value(&sql, &[&facts]).await
     }
 
     /// Enables the replica's own triggers again after a statement on all triggers of a table.

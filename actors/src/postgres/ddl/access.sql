@@ -150,14 +150,15 @@ BEGIN
     -- A partition whose concurrent detach has not finished is no longer published with its parent.
     PERFORM pgcapture.publish_table(inhrelid) FROM pg_inherits WHERE inhdetachpending;
     -- An interrupted DROP INDEX CONCURRENTLY leaves the index of a replica identity invalid.
-    FOR kept IN SELECT oid FROM pg_class c WHERE relreplident = 'i'
+    FOR kept IN SELECT oid FROM pg_class c WHERE relreplident = 'i' AND pgcapture.is_our_publication(id)
         AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisreplident AND indisvalid)
         AND EXISTS (SELECT FROM pg_publication_rel WHERE prpubid = id AND prrelid = ANY (pgcapture.with_ancestors(c.oid)))
     LOOP
         EXIT WHEN NOT pgcapture.block_grants();
-        -- Without the lock, keep_writable() would stop capturing the table.
+        -- Without the lock, keep_writable() would stop capturing the table. The first lock fails while the drop runs.
         PERFORM pgcapture.keep_writable(kept.oid)
-        WHERE pgcapture.run_own(format('LOCK TABLE ONLY %s', kept.oid::regclass), false);
+        WHERE pgcapture.run_own(format('LOCK TABLE ONLY %s IN SHARE UPDATE EXCLUSIVE MODE NOWAIT; LOCK TABLE ONLY %1$s',
+            kept.oid::regclass), false);
     END LOOP;
     members := ARRAY(SELECT prrelid FROM pg_publication_rel WHERE prpubid = id);
     PERFORM pgcapture.check_files(members, has_replicas);

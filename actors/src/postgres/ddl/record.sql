@@ -297,7 +297,11 @@ BEGIN
             GROUP BY n
         )
         SELECT jsonb_build_object(
-            'objects', jsonb_agg(jsonb_build_object('kind', kind, 'schema', nspname, 'name', name, 'facts', facts)),
+            'objects', jsonb_agg(jsonb_build_object('kind', kind, 'schema', nspname, 'name', name, 'facts', facts,
+                -- A composite type stands for its typed tables.
+                'is_uncapturable', (SELECT true FROM pg_class c WHERE kind = 'relation' AND c.oid = id AND CASE c.relkind
+                    WHEN 'c' THEN NOT EXISTS (SELECT FROM pg_class typed WHERE typed.reloftype = c.reltype)
+                    ELSE c.relkind IN ('v', 'm', 'f') END))),
             -- The replica would read 'now' at another time.
             'corrections', CASE WHEN reads_clock THEN (
                 SELECT string_agg(format('ALTER TABLE ONLY %s ALTER COLUMN %I SET DEFAULT %s',

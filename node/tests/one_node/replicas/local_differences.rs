@@ -11,12 +11,15 @@ const SCHEMA: &str =
 async fn the_replicas_own_triggers_and_policies_are_kept_on_each_major() -> Result<()> {
     let pair = Pair::of(SCHEMA, "").await?;
     let (source, replica) = (&pair.harness.server, &pair.replica);
+    let copied = "CREATE TRIGGER copied BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()";
+    source.sql(copied).await?;
     pair.follow("--whole-schema").await?;
     pair.until_applied().await?;
     let own = "CREATE TABLE audit (id int); CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql \
           AS 'BEGIN INSERT INTO public.audit VALUES (NEW.id); RETURN NULL; END'; \
          CREATE TRIGGER audit AFTER INSERT ON t FOR EACH ROW EXECUTE FUNCTION audit(); \
-         ALTER TABLE t ENABLE ALWAYS TRIGGER audit; CREATE POLICY own ON t AS RESTRICTIVE USING (tenant = 1)";
+         ALTER TABLE t ENABLE ALWAYS TRIGGER audit, ENABLE ALWAYS TRIGGER copied; \
+         CREATE POLICY own ON t AS RESTRICTIVE USING (tenant = 1)";
     replica.sql(own).await?;
     for statements in [
         "ALTER TABLE t DISABLE TRIGGER USER; INSERT INTO t VALUES (1); ALTER TABLE t ENABLE TRIGGER ALL",

@@ -58,6 +58,8 @@ async fn rules_apply_to_dump_rows_and_changes_and_a_renamed_column_halts() -> Re
     until_masked(&it, "email").await?;
 
     it.server.sql(&insert(101, 200)).await?;
+    let view = "CREATE VIEW v AS SELECT 1 AS password; ALTER VIEW v RENAME password TO other";
+    it.server.sql(view).await?;
     let changes = "UPDATE users SET age = 39 - age WHERE id % 3 = 0; \
          UPDATE users SET id = -id WHERE id % 5 = 0; DELETE FROM users WHERE id % 11 = 0; \
          UPDATE narrow SET kept = 'changed' WHERE id % 2 = 0";

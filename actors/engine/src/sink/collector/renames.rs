@@ -56,7 +56,8 @@ pub(super) fn check_statement(
     let effects = Effects::of(row)
         .map_err(|_| SinkError::new(&NO_STREAM, "the record of a rename is malformed"))?
         .unwrap_or_default();
-    let tables = effects.objects.iter().filter_map(Object::relation);
+    let objects = effects.objects.iter().filter(|it| !it.is_uncapturable);
+    let tables = objects.filter_map(Object::relation);
     for name in tables.filter(|it| rules.selects(it)) {
         if let Statement::RenameColumn { from, to } = statement
             && rules.hides(&name, from)

@@ -308,10 +308,11 @@ async fn a_table_that_gets_its_old_name_back_is_resynced_in_json_too() -> Result
 async fn a_table_with_another_key_is_resynced_in_json_too() -> Result<()> {
     let lake = Lake::new(Format::Json)?;
     let keyed = |key: &[usize]| altered(&orders(), |it| it.key = key.to_vec());
-    lake.write(ddl(1, &keyed(&[]))).await;
-    assert_eq!(lake.write(ddl(2, &keyed(&[0]))).await, [""; 0]);
+    for (key, lsn) in [&[][..], &[0], &[], &[0], &[]].into_iter().zip(1..) {
+        assert_eq!(lake.write(ddl(lsn, &keyed(key))).await, [""; 0]);
+    }
     assert_eq!(
-        lake.write(ddl(3, &keyed(&[1]))).await,
+        lake.write(ddl(6, &keyed(&[1]))).await,
         ["the table has a new key"]
     );
     Ok(())

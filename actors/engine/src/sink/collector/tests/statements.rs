@@ -114,6 +114,8 @@ fn a_schema_cannot_be_renamed_out_of_its_rules() {
     let mask = ("mask", "app.t.name=null");
     for (pairs, halts) in [
         (&[mask][..], true),
+        (&[("mask", "app.t.name=null, shop.u.name=null")], true),
+        (&[("mask", "app.t.name=null, shop.t.bio=null")], true),
         (&[("filter", "app.*: id > 1")], true),
         (&[mask, ("tables", "app.*")], false),
         (&[("mask", "*.t.name=null")], false),
