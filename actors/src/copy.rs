@@ -89,7 +89,7 @@ pub async fn copy(
     let tables = archive.section("pre-data", &guarded, &templates).await?;
     let indexes = archive.section("post-data", &guarded, &templates).await?;
     let is_guarded = tables.is_guarded || indexes.is_guarded;
-    let corrections = plan.default_corrections(&mut source).await?;
+    let corrections = plan.corrections(&mut source).await?;
     // Include the piece size, because pieces cut at a different size cannot be reused.
     let tables = format!("-- {}\n{}{corrections}", options.piece_bytes, tables.sql);
     let id = &options.id;

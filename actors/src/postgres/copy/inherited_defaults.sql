@@ -6,7 +6,7 @@ WITH RECURSIVE below (relid, column_name) AS (
     SELECT i.inhrelid, b.column_name FROM below AS b INNER JOIN pg_inherits AS i ON b.relid = i.inhparent
 )
 
-SELECT n.nspname, c.relname, a.attname
+SELECT n.nspname, c.relname, format('ALTER TABLE ONLY %I.%I ALTER %I DROP DEFAULT', n.nspname, c.relname, a.attname) AS correction
 FROM below AS b
 INNER JOIN pg_attribute AS a ON b.relid = a.attrelid AND b.column_name = a.attname
 INNER JOIN pg_class AS c ON b.relid = c.oid

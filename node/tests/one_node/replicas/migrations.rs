@@ -11,8 +11,11 @@ const MIGRATIONS: &str = include_str!("migrations.sql");
 
 const INHERITS: &str = include_str!("inherits.sql");
 
-/// Has a trigger that fires on replicas, and an event trigger whose name sorts before ours.
+/// Has an identity sequence of another type than its column, a trigger that fires on replicas, and an
+/// event trigger whose name sorts before ours.
 const SCHEMA: &str = "CREATE ROLE leaver; CREATE ROLE heir; CREATE TABLE done (id int PRIMARY KEY); \
+     CREATE TABLE int_identity (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY); \
+     CREATE TABLE like_identity (LIKE int_identity INCLUDING ALL); \
      CREATE TABLE audited (id int PRIMARY KEY); CREATE TABLE audit (id serial PRIMARY KEY); \
      CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql \
       AS 'BEGIN INSERT INTO public.audit DEFAULT VALUES; RETURN NULL; END'; \

@@ -1,0 +1,49 @@
+//! Corrects the definitions that `pg_dump` does not restore exactly.
+//!
+//! - If a child table has dropped an inherited default, `pg_dump` drops it only after the child's own
+//!   children have been created, and so have inherited it.
+//! - The sequence of an identity column is restored with the column's type. `CREATE TABLE … LIKE`
+//!   creates such a sequence as `bigint`.
+
+use pgcapture_engine::dump::TableName;
+
+use super::{CopyError, Plan};
+use crate::postgres::{Connection, PgError};
+
+/// Each query returns statements, and the tables that they belong to.
+const QUERIES: [&str; 2] = [
+    include_str!("inherited_defaults.sql"),
+    include_str!("identity_types.sql"),
+];
+
+impl Plan {
+    /// Returns the statements to append to the script that creates the tables. `source` must have
+    /// joined the archive's snapshot.
+    pub async fn corrections(&self, source: &mut Connection) -> Result<String, CopyError> {
+        let statements = read(self, source).await;
+        statements.map_err(CopyError::on_source(
+            "read inherited defaults and identity sequences",
+        ))
+    }
+}
+
+async fn read(plan: &Plan, source: &mut Connection) -> Result<String, PgError> {
+    let mut statements = Vec::new();
+    for query in QUERIES {
+        for row in source.query(query, &[]).await? {
+            let name = TableName {
+                schema: row.get("nspname")?,
+                table: row.get("relname")?,
+            };
+            if plan.is_whole
+                || plan
+                    .tables
+                    .iter()
+                    .any(|it| it.name == name || it.published_as == name)
+            {
+                statements.push(format!("\n; {}", row.get::<String>("correction")?));
+            }
+        }
+    }
+    Ok(statements.concat())
+}
