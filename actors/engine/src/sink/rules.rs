@@ -123,6 +123,18 @@ impl Rules {
         })
     }
 
+    /// Returns a name that is no longer in `captured`, and that loses all its rules in `new`. Pending
+    /// changes of a renamed table still have that name.
+    #[must_use]
+    pub fn abandoned_name(&self, new: &Self, captured: &[TableName]) -> Option<TableName> {
+        let names = self.restrictions().flat_map(TablePattern::names);
+        let mut names = names.filter_map(|(schema, table)| {
+            let (schema, table) = (schema?.to_owned(), table.to_owned());
+            Some(TableName { schema, table })
+        });
+        names.find(|it| !captured.contains(it) && new.selects(it) && new.is_exempt(it))
+    }
+
     /// Returns whether there are column rules or filters, and none of them matches this table.
     #[must_use]
     pub fn is_exempt(&self, name: &TableName) -> bool {

@@ -164,7 +164,13 @@ fn check_source(source: &Source, rules: &Rules, catalog: &Catalog) -> Vec<Check>
             false => CheckSeverity::Warning,
         };
         let text = format!("\"{pattern}\" matches no table that source {name} captures");
-        let check = Check::with_code(severity, &sink::INVALID_OPTION, text).next(&list);
+        let next = match is_error {
+            true => format!(
+                "for a table's former or future name, write the schema as *; otherwise {list}"
+            ),
+            false => list.clone(),
+        };
+        let check = Check::with_code(severity, &sink::INVALID_OPTION, text).next(next);
         let matches = |table: &TableName| pattern.matches(&table.schema, &table.table);
         if !captured.iter().any(matches) && !checks.contains(&check) {
             checks.push(check);

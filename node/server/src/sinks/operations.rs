@@ -65,6 +65,19 @@ impl Sinks {
                 .checks
                 .push(self.announce(&stored, &stale, &settings));
         }
+        if let Some((rules, captured)) = rules.zip(captured)
+            && let Some(name) = rules.abandoned_name(&settings.rules, captured)
+        {
+            let text = format!(
+                "pending changes under the former name {name} will be written without its rules"
+            );
+            let check = Check::with_code(CheckSeverity::Warning, &codes::sink::RULE_MISMATCH, text);
+            let next = format!(
+                "keep these rules for *.{} until the sink has caught up",
+                name.table
+            );
+            checked.checks.push(check.next(next));
+        }
         if request.dry_run {
             return Ok(checked.checks);
         }

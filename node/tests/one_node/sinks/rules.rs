@@ -184,3 +184,22 @@ async fn a_rename_without_recorded_schemas_cannot_escape_a_mask() -> Result<()> 
     it.until_error("out", "halted", "PGC-K13").await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_advice_for_a_renamed_table_keeps_its_backlog_masked() -> Result<()> {
+    let it = SinkFixture::start("CREATE TABLE t (id bigint PRIMARY KEY, email text)").await?;
+    let add =
+        format!("sink add out --to $LAKE/out {JSON} --mask public.t.email=null\nsink pause out");
+    it.node.run(&add).await?;
+    it.server
+        .sql("INSERT INTO t VALUES (1, 'private'); ALTER TABLE t RENAME TO u")
+        .await?;
+    let correct =
+        "sink set out mask=public.t.email=null,public.u.email=null # 3: write the schema as *
+                   sink set out mask=public.u.email=null # former name public.t
+                   sink set out 'mask=*.t.email=null,public.u.email=null'
+                   sink resume out";
+    it.node.run(correct).await?;
+    it.until_files("out/public/t", &["id", "email"], "SELECT 1, NULL")
+        .await
+}
