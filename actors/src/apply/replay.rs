@@ -357,7 +357,7 @@ impl Writer<'_> {
     ) -> Result<(), Abort> {
         match tried.last() {
             Some(Fallback::WithoutDatabase) => {
-                attempt.sql = without_database(&attempt.sql, statement.database())
+                attempt.sql = without_database(&attempt.sql, statement.database());
             }
             Some(Fallback::EmptyStaleTables) => attempt.empties_stale = true,
             Some(Fallback::EmptyTouchedTables) => attempt.marks_stale.extend(statement.relations()),
@@ -370,7 +370,7 @@ impl Writer<'_> {
                 }
             }
             Some(Fallback::TransferOwnership) => {
-                self.transfer_ownership(statement.relations()).await?
+                self.transfer_ownership(statement.relations()).await?;
             }
             Some(Fallback::Unrestricted) => attempt.is_unrestricted = true,
             Some(Fallback::AsSuperuser) => {
