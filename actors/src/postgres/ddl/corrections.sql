@@ -146,15 +146,16 @@ $function$;
 
 -- A foreign key to a partitioned table has a hidden constraint for each partition. Before 18 their names are numbered like
 -- generated ones (t_a_fkey1), so versions choose different names for the next key. Returns the statement that gives the
--- statement's new keys the source's names.
-CREATE OR REPLACE FUNCTION pgcapture.key_names_correction()
+-- statement's new keys the source's names. It does so too for the keys of a `detached` partition, because pg_dump restores
+-- an inherited key under its parent's name.
+CREATE OR REPLACE FUNCTION pgcapture.key_names_correction(detached oid)
 RETURNS text LANGUAGE plpgsql SET quote_all_identifiers = off AS $function$
 DECLARE
     wanted constant jsonb := (
         SELECT jsonb_agg(jsonb_build_object('relation', conrelid::regclass, 'name', conname,
             'definition', pg_get_constraintdef(k.oid)) ORDER BY k.oid)
-        FROM pg_constraint k WHERE contype = 'f' AND conparentid = 0 AND conname ~ '_fkey[0-9]+$'
-        AND conrelid IN (SELECT objid FROM pg_event_trigger_ddl_commands() WHERE object_type = 'table')
+        FROM pg_constraint k WHERE contype = 'f' AND conparentid = 0 AND (conrelid = detached OR conname ~ '_fkey[0-9]+$')
+        AND conrelid IN (SELECT objid FROM pg_event_trigger_ddl_commands() WHERE object_type = 'table' UNION SELECT detached)
         AND pgcapture.is_own_write(k.xmin));
 BEGIN
     IF wanted IS NULL THEN
@@ -184,7 +185,8 @@ BEGIN
                 END IF;
                 EXECUTE format('ALTER TABLE %%s RENAME CONSTRAINT %%I TO %%I', wanted.relation, actual, wanted.name);
             END LOOP;
-        EXCEPTION WHEN duplicate_object THEN NULL;
+        -- The parent's owner may not own the partition. A cutover reports a name that stays different.
+        EXCEPTION WHEN duplicate_object OR insufficient_privilege THEN NULL;
         END$block$, wanted));
 END
 $function$;
@@ -305,8 +307,8 @@ BEGIN
     IF tag = 'CREATE TABLE' AND words ~* '[[:<:]]including[[:space:]]+(all|indexes|statistics|comments)[[:>:]]' THEN
         corrections := corrections || pgcapture.like_correction();
     END IF;
-    IF words ~* '[[:<:]]references[[:>:]]' THEN
-        corrections := corrections || pgcapture.key_names_correction();
+    IF words ~* '[[:<:]]references[[:>:]]' OR detached IS NOT NULL THEN
+        corrections := corrections || pgcapture.key_names_correction(detached);
     END IF;
     RETURN jsonb_build_object('exact', exact, 'preparations', nullif(array_to_string(preparations, '; '), ''),
         'corrections', nullif(array_to_string(corrections, '; '), ''));

@@ -444,3 +444,19 @@ async fn reassign_owned_moves_a_roles_only_table_if_a_query_created_it() -> Resu
     let owner = "SELECT tableowner FROM pg_tables WHERE tablename = 't'";
     pair.replica.until(owner, "heir").await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_detached_partition_keeps_the_name_of_its_foreign_key() -> Result<()> {
+    let schema = "CREATE TABLE done (id int PRIMARY KEY); \
+         CREATE TABLE p (id int PRIMARY KEY REFERENCES done) PARTITION BY LIST (id); \
+         CREATE TABLE part (id int PRIMARY KEY CONSTRAINT own REFERENCES done); ALTER TABLE p ATTACH PARTITION part DEFAULT";
+    let pair = Pair::of(schema, "").await?;
+    pair.follow("--whole-schema").await?;
+    pair.harness
+        .server
+        .sql("ALTER TABLE p DETACH PARTITION part")
+        .await?;
+    pair.until_applied().await?;
+    assert_eq!(pair.schema_differences().await?, [""; 0]);
+    Ok(())
+}
