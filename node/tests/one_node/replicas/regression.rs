@@ -19,6 +19,13 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/replica-limits.
 /// Timeout for running one file, and for the replica to catch up with all of them.
 const STEP_MAX: Duration = Duration::from_secs(900);
 
+/// The files keep changing the attributes and memberships of roles, which are not replicated, so all
+/// these roles are superusers on the replica. The replica accepts that only if the source records them
+/// as superusers. `privileges.rs` and `local_differences.rs` test the rights of authors.
+const RECORD_AS_SUPERUSERS: &str = "CREATE FUNCTION pgcapture.as_superuser() RETURNS trigger LANGUAGE plpgsql \
+      AS $$ BEGIN NEW.effects := jsonb_set(NEW.effects::jsonb, '{superuser}', 'true'); RETURN NEW; END $$; \
+     CREATE TRIGGER as_superuser BEFORE INSERT ON pgcapture.ddl_logs FOR EACH ROW EXECUTE FUNCTION pgcapture.as_superuser()";
+
 /// Creates the roles and the tablespace on the replica. They are server-wide objects, which an
 /// administrator must create.
 async fn prepare(replica: &Server, regression: &Regression) -> Result<()> {
@@ -85,6 +92,7 @@ async fn a_replica_follows_the_regression_tests_of_postgres() -> Result<()> {
         return Ok(());
     };
     prepare(&pair.replica, &regression).await?;
+    source.sql(RECORD_AS_SUPERUSERS).await?;
     pair.follow("--whole-schema --on-conflict skip").await?;
     let mut ends = Vec::new();
     for name in &regression.names {
