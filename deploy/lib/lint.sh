@@ -10,7 +10,9 @@ source_files() {
         sort
 }
 
+# Runs before `install_test_tools`, and also with --fast.
 check_scripts() {
+    command -v shellcheck >/dev/null || apt_install shellcheck
     local script
     for script in deploy/quickstart deploy/lib/*.sh deploy/peers/build deploy/profile .ci/run; do
         bash -n "$script"
