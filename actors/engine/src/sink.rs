@@ -10,6 +10,7 @@ pub mod cells;
 pub mod collector;
 pub mod error;
 pub mod event;
+pub mod former_rules;
 pub mod frames;
 mod mapping;
 mod predicate;

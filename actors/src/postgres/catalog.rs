@@ -25,6 +25,7 @@ mod waits;
 pub(in crate::postgres) use self::{
     new_slot::enable_failover,
     schemas::SCHEMAS,
+    server::demotable_superusers,
     slots::{STAND_IN_SUFFIX, current_slot, stand_in_name},
     spares::{publication_names, spare_members, spares, with_spares},
     tables::is_key,
@@ -45,7 +46,7 @@ pub use self::{
         restart_state,
     },
     schemas::table_schemas,
-    server::{Role, ServerInfo, can_decode, role, server_info, try_replication},
+    server::{Role, ServerInfo, can_decode, role, server_info, server_time, try_replication},
     slots::{
         SlotHolder, SlotState, drop_slot, slot, slot_holder, slot_holders, slot_in_use_error,
         slots, terminate_holder, terminate_walsender,

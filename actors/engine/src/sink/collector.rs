@@ -32,7 +32,9 @@ use super::{
     frames::{Delivery, Message},
     mapping::{Growth, HashKey, Mapped, Mapping},
     progress::{Moved, Request},
+    rules::Rules,
     settings::{OnTruncate, Settings},
+    table::Table,
 };
 use crate::{
     apply::{
@@ -106,6 +108,8 @@ pub struct Collector {
     batch_memory: usize,
     hash_key: Option<HashKey>,
     tables: Tables,
+    /// Whether the mappings in `tables` include the former rules.
+    uses_former_rules: bool,
     /// The last change that is in the target or in some work.
     position: Option<Checkpoint>,
     transaction_id: Option<u32>,
@@ -171,6 +175,7 @@ impl Collector {
             options,
             batch_memory: GROWTH_MIN,
             tables: Tables::default(),
+            uses_former_rules: false,
             position,
             transaction_id: None,
             dump: DumpId::default(),
@@ -327,6 +332,7 @@ impl Collector {
             let message = "the session has seen too many tables, and restarts to forget them";
             return Err(SinkError::new(&sink::NO_STREAM, message));
         }
+        self.choose_rules(message, scan);
         let is_new = self.is_new(message);
         let (mut change, mut statement) = (None, None);
         if let Some(place) = message.change.clone() {
@@ -368,6 +374,19 @@ impl Collector {
         Ok(is_barrier)
     }
 
+    /// Applies the former rules to the changes from before their removal, and to no dump row.
+    fn choose_rules(&mut self, message: &Message, scan: &mut Scan<'_>) {
+        let is_covered = match (message.dump_position, message.commit_time) {
+            (Some(_), _) => false,
+            (None, Some(time)) => self.options.settings.former_rules.cover(time),
+            (None, None) => return,
+        };
+        if mem::replace(&mut self.uses_former_rules, is_covered) != is_covered {
+            self.tables.forget_mappings();
+            scan.mapping = None;
+        }
+    }
+
     /// Returns whether the target needs this message, and rejects the range of an outdated dump row.
     fn is_new(&mut self, message: &Message) -> bool {
         let Some(dumped_at) = message.dump_position else {
@@ -391,9 +410,17 @@ impl Collector {
         name: (&str, &str),
         is_delete: bool,
     ) -> Result<(Arc<Mapping>, bool), SinkError> {
-        let rules = (&self.options.settings.rules, self.hash_key.as_ref());
+        let (settings, key) = (&self.options.settings, self.hash_key.as_ref());
+        let build = |table: Table, lists_all_columns| {
+            if !self.uses_former_rules {
+                return Mapping::new(table, lists_all_columns, &settings.rules, key);
+            }
+            let with = |rules: &Rules| Mapping::new(table.clone(), lists_all_columns, rules, key);
+            let (former, is_valid) = (&settings.former_rules, |it: &Rules| with(it).is_ok());
+            with(&former.added_to(&settings.rules, &table.name, key.is_some(), is_valid))
+        };
         self.tables
-            .mapping(name, is_delete, rules)?
+            .mapping(name, is_delete, build)?
             .ok_or_else(malformed)
     }
 

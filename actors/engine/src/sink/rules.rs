@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use pgcapture_proto::pgcapture::TableSchema;
 
-use super::{predicate::Predicate, table::Table, words};
-use crate::{dump::TableName, tables::pattern::TablePattern};
+use super::{error::SinkError, predicate::Predicate, table::Table, words};
+use crate::{cluster::Options, dump::TableName, tables::pattern::TablePattern};
 
 /// The rules of one sink. The default selects everything and changes nothing.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -35,6 +35,25 @@ pub(super) enum Mask {
 }
 
 impl Rules {
+    pub(super) fn parse(options: &Options) -> Result<Self, SinkError> {
+        fn list<T>(
+            options: &Options,
+            name: &str,
+            parse: fn(&str) -> Result<Vec<T>, String>,
+        ) -> Result<Vec<T>, SinkError> {
+            let text = options.get(name).map_or("", String::as_str);
+            parse(text).map_err(|reason| SinkError::option(name, reason))
+        }
+        Ok(Self {
+            tables: list(options, "tables", tables)?,
+            exclude_tables: list(options, "exclude_tables", tables)?,
+            columns: list(options, "columns", columns)?,
+            exclude_columns: list(options, "exclude_columns", columns)?,
+            masks: list(options, "mask", masks)?,
+            filters: list(options, "filter", filters)?,
+        })
+    }
+
     /// Returns whether the sink writes this table.
     #[must_use]
     pub fn selects(&self, name: &TableName) -> bool {
@@ -121,18 +140,6 @@ impl Rules {
                     .iter()
                     .any(|it| pattern.matches(&it.schema, &it.table))
         })
-    }
-
-    /// Returns a name that is no longer in `captured`, and that loses all its rules in `new`. Pending
-    /// changes of a renamed table still have that name.
-    #[must_use]
-    pub fn abandoned_name(&self, new: &Self, captured: &[TableName]) -> Option<TableName> {
-        let names = self.restrictions().flat_map(TablePattern::names);
-        let mut names = names.filter_map(|(schema, table)| {
-            let (schema, table) = (schema?.to_owned(), table.to_owned());
-            Some(TableName { schema, table })
-        });
-        names.find(|it| !captured.contains(it) && new.selects(it) && new.is_exempt(it))
     }
 
     /// Returns whether there are column rules or filters, and none of them matches this table.
@@ -247,17 +254,17 @@ fn table_pattern(text: &str) -> Result<TablePattern, String> {
 }
 
 /// Parses a list such as `public.orders, audit.*`.
-pub(super) fn tables(text: &str) -> Result<Vec<TablePattern>, String> {
+fn tables(text: &str) -> Result<Vec<TablePattern>, String> {
     words::list(text, ',', table_pattern)
 }
 
 /// Parses a list such as `public.users.email, *.*.password`.
-pub(super) fn columns(text: &str) -> Result<Vec<ColumnPattern>, String> {
+fn columns(text: &str) -> Result<Vec<ColumnPattern>, String> {
     words::list(text, ',', ColumnPattern::parse)
 }
 
 /// Parses a list such as `public.users.email=hash, public.users.name='hidden'`.
-pub(super) fn masks(text: &str) -> Result<Vec<(ColumnPattern, Mask)>, String> {
+fn masks(text: &str) -> Result<Vec<(ColumnPattern, Mask)>, String> {
     words::list(text, ',', |entry| {
         let invalid = || {
             format!(
@@ -278,7 +285,7 @@ pub(super) fn masks(text: &str) -> Result<Vec<(ColumnPattern, Mask)>, String> {
 }
 
 /// Parses a list such as `public.orders: total > 100; public.*: tenant = 7`.
-pub(super) fn filters(text: &str) -> Result<Vec<(TablePattern, Predicate)>, String> {
+fn filters(text: &str) -> Result<Vec<(TablePattern, Predicate)>, String> {
     words::list(text, ';', |entry| {
         let [table, condition] = words::split(entry, ':')?[..] else {
             return Err(format!(

@@ -8,11 +8,7 @@ use std::time::Duration;
 use prost_types::{ListValue, Struct, Value, value::Kind};
 use url::Url;
 
-use super::{
-    allow::parse_destination,
-    error::SinkError,
-    rules::{self, Rules},
-};
+use super::{allow::parse_destination, error::SinkError, former_rules::FormerRules, rules::Rules};
 use crate::{
     cluster::{Options, SecretRef},
     delivery::capture_options::{BATCH_SIZE_MAX, duration},
@@ -85,6 +81,8 @@ pub struct Settings {
     /// Whether Debezium's events have the `schema` part.
     pub has_debezium_schema: Option<bool>,
     pub rules: Rules,
+    /// Not part of the user's options. The node sets it.
+    pub former_rules: FormerRules,
     pub mask_key: Option<SecretRef>,
     pub dead_letter: Option<Url>,
     /// The signing secret, if the dead letters go to a webhook.
@@ -177,7 +175,8 @@ impl Settings {
             to: to.ok_or_else(|| SinkError::option("to", "it is required"))?,
             format: choice(options, "format", &formats)?,
             has_debezium_schema: flag(options, "debezium_schema")?,
-            rules: parse_rules(options)?,
+            rules: Rules::parse(options)?,
+            former_rules: FormerRules::default(),
             mask_key: option(options, "mask_key", secret_ref)?,
             dead_letter: option(options, "dead_letter", parse_destination)?,
             dead_letter_secret: option(options, "dead_letter_secret", secret_ref)?,
@@ -233,17 +232,6 @@ impl Settings {
                 .collect(),
         }
     }
-}
-
-fn parse_rules(options: &Options) -> Result<Rules, SinkError> {
-    Ok(Rules {
-        tables: option(options, "tables", rules::tables)?.unwrap_or_default(),
-        exclude_tables: option(options, "exclude_tables", rules::tables)?.unwrap_or_default(),
-        columns: option(options, "columns", rules::columns)?.unwrap_or_default(),
-        exclude_columns: option(options, "exclude_columns", rules::columns)?.unwrap_or_default(),
-        masks: option(options, "mask", rules::masks)?.unwrap_or_default(),
-        filters: option(options, "filter", rules::filters)?.unwrap_or_default(),
-    })
 }
 
 fn batch_rows(text: &str) -> Result<usize, String> {

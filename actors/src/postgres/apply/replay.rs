@@ -13,6 +13,7 @@ use serde_json::json;
 use super::Session;
 use crate::postgres::{
     PgError, Row,
+    catalog::demotable_superusers,
     ddl::FACTS,
     guard::{self, replay_role::CLOSE_DEFINERS},
     quote_ident, quote_literal,
@@ -271,12 +272,9 @@ impl Session {
         Ok(facts)
     }
 
-    /// Returns whether a role is a superuser other than the session's role and the bootstrap superuser,
-    /// which both must remain superusers.
     pub(crate) async fn is_demotable_superuser(&mut self, role: &str) -> Result<bool, PgError> {
-        let sql = "SELECT EXISTS (SELECT FROM pg_roles \
-             WHERE rolname = $1::name AND rolsuper AND oid >= 16384 AND rolname <> session_user)";
-        self.connection.query_value(sql, &[&role]).await
+        let roles = demotable_superusers(&mut self.connection).await?;
+        Ok(roles.iter().any(|it| it == role))
     }
 
     /// Returns whether any of the objects exists.

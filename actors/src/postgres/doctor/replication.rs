@@ -39,9 +39,10 @@ const SETTINGS: &[&str] = &[
 const SHORT_TRANSACTION: Duration = Duration::from_millis(500);
 
 pub(super) async fn clock_skew(session: &mut Session) -> Result<Duration, PgError> {
-    let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::int8";
     let before = clock::now().unix_micros();
-    let remote = session.connection.query_value(sql, &[]).await?;
+    let remote = catalog::server_time(&mut session.connection)
+        .await?
+        .unix_micros();
     Ok(node::clock_skew(before, remote, clock::now().unix_micros()))
 }
 

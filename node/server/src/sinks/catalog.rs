@@ -11,6 +11,7 @@ use pgcapture_engine::{
     codes,
     delivery::schemas::parse_catalog,
     dump::TableName,
+    lsn::PgTime,
     sink::{error::SinkError, rules::Rules},
 };
 use pgcapture_proto::{admin::v1::TypeLayout, pgcapture::TableSchema};
@@ -32,6 +33,8 @@ pub(super) struct Catalog {
     pub(super) types: Vec<TypeLayout>,
     /// Whether event triggers record the schemas at each statement.
     pub(super) records_schemas: bool,
+    /// By the source's clock, after the other fields were read.
+    pub(super) read_at: PgTime,
 }
 
 pub(super) async fn read(
@@ -59,6 +62,7 @@ pub(super) async fn read(
             unpublished,
             types,
             records_schemas: ddl.captured_by() == DdlRecorder::Triggers,
+            read_at: catalog::server_time(&mut connection).await?,
         })
     })
     .await

@@ -7,7 +7,10 @@ use pgcapture_engine::{
     cluster::{OPTION_VALUE_BYTES_MAX, Options, Source},
     codes::{self, sink},
     dump::TableName,
-    sink::{allow::redacted, error::SinkError, rules::Rules, settings::Settings},
+    sink::{
+        allow::redacted, error::SinkError, former_rules::SourceNames, rules::Rules,
+        settings::Settings,
+    },
     tables::pattern::TablePattern,
 };
 use pgcapture_sinks::definition::Definition;
@@ -28,8 +31,8 @@ pub(super) struct Checked {
     pub(super) checks: Vec<Check>,
     /// `None` if the options do not parse.
     pub(super) settings: Option<Settings>,
-    /// The source's captured tables, if they could be read.
-    pub(super) captured: Option<Vec<TableName>>,
+    /// The source's tables and columns, if they could be read.
+    pub(super) names: Option<SourceNames>,
 }
 
 impl Checked {
@@ -70,7 +73,11 @@ pub(super) async fn check(services: &Services, stored: &StoredSink, options: &Op
         match catalog::read(&services.sources, source, rules).await {
             Ok(read) => {
                 checked.checks.extend(check_source(source, rules, &read));
-                checked.captured = Some(read.captured.clone());
+                checked.names = Some(SourceNames {
+                    captured: read.captured.clone(),
+                    schemas: read.schemas.clone(),
+                    read_at: read.read_at,
+                });
                 catalog = read;
             }
             Err(error) => checked.checks.push(failed(error)),

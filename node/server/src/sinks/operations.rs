@@ -9,6 +9,7 @@ use pgcapture_engine::{
     sink::{
         allow::parse_destination,
         error::SinkError,
+        former_rules::FormerRules,
         progress::{PROGRESS_KIND, Request},
         settings::{OPTION_NAMES, SINK_KIND, Settings},
     },
@@ -58,25 +59,22 @@ impl Sinks {
         };
         let mut changes = spec::difference(&before, &after);
         let rules = Settings::parse(&before).ok().map(|it| it.rules);
-        let captured = checked.captured.as_deref();
+        let captured = checked.names.as_ref().map(|it| it.captured.as_slice());
         let stale = resync::stale_after(&changes, rules.as_ref(), &settings.rules, captured);
         if !stale.is_empty() {
             checked
                 .checks
                 .push(self.announce(&stored, &stale, &settings));
         }
-        if let Some((rules, captured)) = rules.zip(captured)
-            && let Some(name) = rules.abandoned_name(&settings.rules, captured)
-        {
-            let text = format!(
-                "pending changes under the former name {name} will be written without its rules"
-            );
-            let check = Check::with_code(CheckSeverity::Warning, &codes::sink::RULE_MISMATCH, text);
-            let next = format!(
-                "keep these rules for *.{} until the sink has caught up",
-                name.table
-            );
-            checked.checks.push(check.next(next));
+        let retain = |names| FormerRules::retain(&stored.options, &after, names);
+        let retained = checked.names.as_ref().map(retain).unwrap_or_default();
+        if !retained.is_empty() {
+            let text =
+                "the removed rules of renamed or dropped names still apply to pending changes";
+            checked.checks.push(Check {
+                severity: CheckSeverity::Note,
+                ..Check::passed(text)
+            });
         }
         if request.dry_run {
             return Ok(checked.checks);
@@ -84,6 +82,7 @@ impl Sinks {
         let names: Vec<_> = changes.keys().cloned().collect();
         let row_options = resync::row_options(&changes).join(", ");
         changes.extend(restart(&stored));
+        changes.extend(retained);
         if row_options.is_empty() {
             self.services.commit(SINK_KIND, &stored, changes).await?;
         } else {

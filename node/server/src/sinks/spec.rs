@@ -7,6 +7,7 @@ use pgcapture_engine::{
     codes::{apply, sink},
     sink::{
         error::SinkError,
+        former_rules::FormerRules,
         progress::{PROGRESS_KIND, Progress},
         settings::SINK_KIND,
         stamp::Writer,
@@ -277,7 +278,9 @@ impl StoredSink {
             epoch: self.source.epoch,
             takes_over: self.options.contains_key(TAKE_OVER) && !has_opened,
         };
-        Definition::parse(options, names, writer)
+        let mut definition = Definition::parse(options, names, writer)?;
+        definition.settings.former_rules = FormerRules::parse(&self.options)?;
+        Ok(definition)
     }
 
     /// Targets store this ID, so its format must not change. The source's creation time survives

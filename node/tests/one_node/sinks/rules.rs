@@ -186,7 +186,7 @@ async fn a_rename_without_recorded_schemas_cannot_escape_a_mask() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_advice_for_a_renamed_table_keeps_its_backlog_masked() -> Result<()> {
+async fn the_backlog_of_a_renamed_table_keeps_its_removed_mask() -> Result<()> {
     let it = SinkFixture::start("CREATE TABLE t (id bigint PRIMARY KEY, email text)").await?;
     let add =
         format!("sink add out --to $LAKE/out {JSON} --mask public.t.email=null\nsink pause out");
@@ -196,10 +196,15 @@ async fn the_advice_for_a_renamed_table_keeps_its_backlog_masked() -> Result<()>
         .await?;
     let correct =
         "sink set out mask=public.t.email=null,public.u.email=null # 3: write the schema as *
-                   sink set out mask=public.u.email=null # former name public.t
-                   sink set out 'mask=*.t.email=null,public.u.email=null'
+                   sink set out mask=public.u.email=null # still apply to pending changes
+                   sink set out batch_rows=100
                    sink resume out";
     it.node.run(correct).await?;
     it.until_files("out/public/t", &["id", "email"], "SELECT 1, NULL")
+        .await?;
+    until_settled(&it.node, "out").await?;
+    let reuse = "CREATE TABLE t (LIKE u INCLUDING ALL); INSERT INTO t VALUES (1, 'public')";
+    it.server.sql(reuse).await?;
+    it.until_files("out/public/t", &["id", "email"], "SELECT 1, 'public'")
         .await
 }

@@ -13,8 +13,7 @@ use crate::{
     dump::TableName,
     sink::{
         error::SinkError,
-        mapping::{HashKey, Mapping},
-        rules::Rules,
+        mapping::Mapping,
         table::{Exactness, Table},
     },
 };
@@ -96,6 +95,10 @@ impl Tables {
         let mut types = Types::default();
         types.add_layouts(self.layouts.values().cloned());
         self.types = Arc::new(types);
+        self.forget_mappings();
+    }
+
+    pub(super) fn forget_mappings(&mut self) {
         let entries = self.entries.values_mut().flat_map(BTreeMap::values_mut);
         entries.for_each(|entry| entry.mapping = None);
     }
@@ -189,12 +192,12 @@ impl Tables {
     }
 
     /// Returns the mapping of a table, or `None` if the session has sent no schema for it. The flag
-    /// is set if the mapping is new.
+    /// is set if the mapping is new. `build` gets the table, and whether that lists all columns.
     pub(super) fn mapping(
         &mut self,
         (schema, table): (&str, &str),
         is_delete: bool,
-        (rules, hash_key): (&Rules, Option<&HashKey>),
+        build: impl FnOnce(Table, bool) -> Result<Mapping, SinkError>,
     ) -> Result<Option<(Arc<Mapping>, bool)>, SinkError> {
         let Some(entry) = self
             .entries
@@ -213,12 +216,7 @@ impl Tables {
         if entry.is_unconfirmed && source.exactness == Exactness::Columns {
             source.exactness = Exactness::Key;
         }
-        let mapping = Arc::new(Mapping::new(
-            source,
-            !entry.schema.partial,
-            rules,
-            hash_key,
-        )?);
+        let mapping = Arc::new(build(source, !entry.schema.partial)?);
         entry.mapping = Some(Arc::clone(&mapping));
         Ok(Some((mapping, true)))
     }

@@ -1,5 +1,6 @@
 //! Tests of the events and batches that a sink gets from its session's messages.
 
+mod former_rules;
 mod statements;
 
 use bytes::{BufMut as _, Bytes};
@@ -9,11 +10,9 @@ use prost::Message as _;
 
 use super::*;
 use crate::delivery::capture_frame::push_mark;
-use crate::sink::table::Table;
 use crate::sink::{
     cells::Cells,
     frames,
-    rules::Rules,
     table::Exactness,
     testing::{INT8, TEXT, options, schema},
 };
