@@ -217,5 +217,10 @@ async fn renames_are_followed_and_a_late_partition_is_reported() -> Result<()> {
     node.until_logged("lacks the earlier rows of public.late")
         .await?;
     node.run("source show other # PGC-S94").await?;
+
+    let rejoin = "source pause other
+                  source set other --tables public.renamed
+                  source set other --tables public.renamed,public.t # earlier rows of public.t";
+    node.run(rejoin).await?;
     Ok(())
 }

@@ -250,7 +250,7 @@ impl Sources {
             Box::pin(self.move_log(&change.name, log.backend)).await?;
         }
         self.commit_options(options).await?;
-        self.apply_change(wanted, &changed.plan).await?;
+        self.apply_change(wanted, &mut changed.plan).await?;
         changed.is_done = true;
         for line in &changed.lines {
             tracing::info!(source = before.name, "a source was changed: {line}");
@@ -401,7 +401,7 @@ impl Sources {
     async fn apply_change(
         &self,
         wanted: DesiredSource,
-        plan: &SourcePlan,
+        plan: &mut SourcePlan,
     ) -> Result<(), SourceError> {
         if !plan.sql.is_empty() {
             let mut connection =
@@ -410,10 +410,7 @@ impl Sources {
                 tracing::info!(source = wanted.source.name, sql, "changing a source");
                 connection.batch_execute(sql).await?;
             }
-            let Source {
-                slot, publication, ..
-            } = &wanted.source;
-            catalog::pglogical::mirror(&mut connection, slot, publication).await?;
+            plan.mirror(&mut connection, &wanted.source).await?;
         }
         let (before, after) = (&wanted.before, &wanted.source);
         if before.publication != after.publication {

@@ -6,7 +6,7 @@
 
 use pgcapture_actors::postgres::{
     Config, Connection, PgError, Replication,
-    catalog::{self, TablePlan, pglogical::mirror, plan_tables},
+    catalog::{self, TablePlan, plan_tables},
 };
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
@@ -136,7 +136,7 @@ impl Sources {
         source: &Source,
         definition: &Definition,
     ) -> Result<(), SourceError> {
-        let plan = self.missing_tables(source, definition).await;
+        let mut plan = self.missing_tables(source, definition).await;
         if plan.sql.is_empty() {
             return Ok(());
         }
@@ -150,7 +150,7 @@ impl Sources {
                 added => added?,
             }
         }
-        mirror(&mut connection, &source.slot, &source.publication).await?;
+        plan.mirror(&mut connection, source).await?;
         Ok(())
     }
 }

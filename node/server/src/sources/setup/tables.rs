@@ -1,7 +1,9 @@
 //! Preflight checks of the tables that a new source would capture.
 
+use pgcapture_actors::postgres::{Connection, PgError, catalog::pglogical};
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
+    cluster::Source,
     codes::{node, source},
     dump::TableName,
     tables::{
@@ -79,6 +81,29 @@ impl SourcePlan {
         let (count, names) = (names.len(), name_list(&names));
         let text = format!("this stops the capture of {count} table(s): {names}");
         self.warn(&source::TABLES_DROPPED, text);
+    }
+
+    /// Synchronizes a pglogical slot's replication set with the publication. The agent does not see
+    /// these tables join, so the warning about their earlier rows is given here.
+    pub(in crate::sources) async fn mirror(
+        &mut self,
+        connection: &mut Connection,
+        source: &Source,
+    ) -> Result<(), PgError> {
+        let mirrored = pglogical::mirror(connection, &source.slot, &source.publication).await?;
+        if !mirrored.incomplete.is_empty() {
+            let text = format!(
+                "the stream lacks the earlier rows of {}",
+                name_list(&mirrored.incomplete)
+            );
+            tracing::warn!(
+                source = source.name,
+                code = source::PGLOGICAL_LATE.code,
+                "{text}"
+            );
+            self.warn(&source::PGLOGICAL_LATE, text);
+        }
+        Ok(())
     }
 
     fn report_each<T>(&mut self, all: &[T], check: impl Fn(&T) -> Check) {
