@@ -13,6 +13,9 @@
 //! session that starts at that transaction. Later transactions are decoded by a session that starts
 //! after it. The output then does not depend on where reading began, and matches the WAL reader's.
 //!
+//! The same restarts refresh the names that `pglogical_output` caches. A two-phase slot caches the effect
+//! of DDL at its `PREPARE`, and keeps it after a rollback, so prepared DDL also causes a restart.
+//!
 //! The statements are detected through DDL capture. For sources without DDL capture, see
 //! [`crate::decode::partition_watch`].
 //!

@@ -94,6 +94,9 @@ impl Transcoder {
 
     /// Converts the text in a binary COPY row to UTF-8. `columns` holds the column type OIDs, with
     /// `None` for a column that was cast to text.
+    ///
+    /// A value of an unknown type is copied unchanged. A dump that converts text has read all types in
+    /// the snapshot of its rows, and one that only remaps OIDs needs no other types.
     pub fn copy_row(&mut self, row: &[u8], columns: &[Option<u32>]) -> Option<&[u8]> {
         self.message.clear();
         let mut pieces = ByteReader(row);

@@ -59,8 +59,8 @@ const TABLES: &str = "\
     WHERE c.relkind IN ('r', 'p', 'f') AND c.relpersistence <> 't' AND c.oid >= 16384 \
       AND n.nspname NOT IN ('pg_catalog', 'information_schema') ORDER BY n.nspname, c.relname";
 
-/// The catalogs that determine which tables are captured. Temporary tables are excluded because
-/// they change constantly and are never captured.
+/// The catalogs that determine which tables are captured, who owns them, and whether the event triggers
+/// fire. Temporary tables are excluded because they change constantly and are never captured.
 const CATALOGS: [&str; 11] = [
     "pg_class WHERE relkind IN ('r', 'p', 'f') AND relpersistence <> 't'",
     "pg_constraint WHERE contype = 'p' AND connamespace NOT IN \

@@ -85,8 +85,12 @@ impl Shapes {
         self.known.insert(oid, shape);
     }
 
+    pub(super) fn get(&self, oid: u32) -> Option<Shape> {
+        self.known.get(&oid).copied()
+    }
+
     pub(super) fn of(&self, oid: u32) -> Shape {
-        self.known.get(&oid).copied().unwrap_or(Shape::Opaque)
+        self.get(oid).unwrap_or(Shape::Opaque)
     }
 }
 

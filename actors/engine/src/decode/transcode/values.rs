@@ -82,10 +82,10 @@ struct Writer<'a> {
 
 impl Writer<'_> {
     fn shape(&mut self, oid: u32) -> Shape {
-        if !self.shapes.has(oid) {
+        self.shapes.get(oid).unwrap_or_else(|| {
             self.unknown = Some(oid);
-        }
-        self.shapes.of(oid)
+            Shape::Opaque
+        })
     }
 
     fn value(&mut self, oid: u32, value: &[u8]) -> Option<()> {
