@@ -153,10 +153,11 @@ pub const REFERS_TO_UNCAPTURED: ErrorCode = ErrorCode {
 
 pub const DATABASE_PRIVILEGES: ErrorCode = ErrorCode {
     code: "PGC-I15",
-    title: "a role has fewer privileges on the replica's database than on the source's",
+    title: "a role has other privileges on the replica's database than on the source's",
     text: "DDL is replayed as the role that originally ran it. The database's owner and grants are not \
            copied, so the replica halts when that role creates a schema. On PostgreSQL 15 and later, it \
-           also halts when the owner creates a table in schema public.",
+           also halts when the owner creates a table in schema public. Any DDL halts it if its author is a \
+           superuser only on the replica.",
     next: "run the statements shown in the warning on the replica",
 };
 

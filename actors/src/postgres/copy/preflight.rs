@@ -134,7 +134,7 @@ pub async fn preflight(
         });
     }
     if plan.is_whole {
-        let missing = whole::missing_database_privileges(&mut on_source, &mut on_replica).await;
+        let missing = whole::privilege_corrections(&mut on_source, &mut on_replica).await;
         let missing = missing.map_err(CopyError::on_target("compare the database privileges"))?;
         if !missing.is_empty() {
             let text = format!(

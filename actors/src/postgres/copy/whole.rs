@@ -7,7 +7,7 @@ use super::{
     CopyError, Plan, Refreshes, Scope, code_entries::entries_sql, locale::adopt_monetary_locale,
     superuser_code,
 };
-use crate::postgres::{Connection, PgError, quote_literal};
+use crate::postgres::{Connection, PgError, catalog::demotable_superusers, quote_literal};
 
 /// Maximum number of names in one message.
 const REPORTED_MAX: usize = 20;
@@ -316,15 +316,18 @@ async fn unwritable_tables(
 }
 
 /// Returns the statements that give roles the create privileges that they have on the source's
-/// database but lack on the replica's.
-pub(super) async fn missing_database_privileges(
+/// database but lack on the replica's, and that demote roles which are superusers only on the replica.
+pub(super) async fn privilege_corrections(
     source: &mut Connection,
     replica: &mut Connection,
 ) -> Result<Vec<String>, PgError> {
     let creators = "SELECT rolname AS name, r.oid = datdba AS is_owner FROM pg_database d, pg_roles r \
          WHERE datname = current_database() AND NOT rolsuper AND (r.oid = datdba \
           OR r.oid IN (SELECT grantee FROM aclexplode(datacl) WHERE privilege_type = 'CREATE')) ORDER BY 1";
-    let mut statements = Vec::new();
+    let superusers = demotable_superusers(replica).await?;
+    let demotions = "SELECT format('ALTER ROLE %I NOSUPERUSER;', rolname) FROM pg_roles \
+         WHERE NOT rolsuper AND rolname::text = ANY ($1) ORDER BY 1";
+    let mut statements: Vec<String> = source.query_column(demotions, &[&superusers]).await?;
     for creator in source.query(creators, &[]).await? {
         let (statement, has_it) = match creator.get::<bool>("is_owner")? {
             true => (
@@ -338,10 +341,16 @@ pub(super) async fn missing_database_privileges(
         };
         let sql = format!(
             "SELECT format('{statement}', datname, name) FROM pg_database d, (VALUES ($1)) v (name) \
-             LEFT JOIN pg_roles r ON rolname = name WHERE datname = current_database() AND {has_it} IS NOT TRUE"
+             LEFT JOIN pg_roles r ON rolname = name WHERE datname = current_database() AND ({has_it} IS NOT TRUE OR $2)"
         );
         let name: String = creator.get("name")?;
-        statements.extend(replica.query_column::<String>(&sql, &[&name]).await?);
+        // Until it is demoted, a superuser appears to have every privilege.
+        let is_demoted = superusers.contains(&name);
+        statements.extend(
+            replica
+                .query_column::<String>(&sql, &[&name, &is_demoted])
+                .await?,
+        );
     }
     Ok(statements)
 }

@@ -42,7 +42,8 @@ async fn an_author_who_is_a_superuser_only_on_the_replica_halts_it() -> Result<(
     .await?;
     let (source, replica) = (&pair.harness.server, &pair.replica);
     replica.sql("CREATE ROLE app SUPERUSER").await?;
-    pair.follow("--whole-schema").await?;
+    pair.follow("--whole-schema # PGC-I15 … ALTER ROLE app NOSUPERUSER;")
+        .await?;
     source
         .sql("SET ROLE app; GRANT SELECT ON t TO public; RESET ROLE")
         .await?;
