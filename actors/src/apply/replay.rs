@@ -13,7 +13,7 @@ use pgcapture_engine::{
             Context, fills_view, switches_all_triggers, with_login, without_data, without_owners,
         },
         effects::{DroppedObject, Effects, Object},
-        fallback::{Fallback, FallbackContext, is_transient, is_undefined},
+        fallback::{Fallback, FallbackContext, is_transient, is_undefined, needs_type_owner},
         grants::without_grants,
         partial_schema::{
             adapt_alter_table, create_schemas_sql, is_dispensable, may_omit, sets_schema_owner,
@@ -84,6 +84,8 @@ struct Attempt {
     marks_stale: Vec<TableName>,
     /// Whether to run the statement outside the context that its code could not leave.
     is_unrestricted: bool,
+    /// The type that the author owns while the statement runs.
+    lent_type: Option<Object>,
 }
 
 fn listed(items: impl ExactSizeIterator<Item = String>) -> String {
@@ -209,6 +211,7 @@ impl Writer<'_> {
             is_unneeded: !self.options.has_owners && is_dispensable(tag, statement.sql),
             sets_schema_owner: sets_schema_owner(tag, statement.sql),
             names_database: without_database(statement.sql, statement.database()) != statement.sql,
+            needs_type_owner: needs_type_owner(tag, statement.sql),
             ..self.circumstances(tag)
         };
         self.begin_ddl().await?;
@@ -371,6 +374,10 @@ impl Writer<'_> {
             }
             Some(Fallback::TransferOwnership) => {
                 self.transfer_ownership(statement.relations()).await?;
+            }
+            Some(Fallback::LendOwnership) => {
+                let mut objects = statement.effects.iter().flat_map(|it| &it.objects);
+                attempt.lent_type = objects.find(|it| it.kind == "type").cloned();
             }
             Some(Fallback::Unrestricted) => attempt.is_unrestricted = true,
             Some(Fallback::AsSuperuser) => {
@@ -563,12 +570,19 @@ impl Writer<'_> {
         if let Some(facts) = &attempt.trigger_facts {
             own_triggers = self.session.own_triggers(facts).await?;
         }
+        let mut lent = None;
+        if let (Some(object), Some(author)) = (&attempt.lent_type, &attempt.context.role) {
+            lent = self.session.lend_type(object, author).await?;
+        }
         let result = self.session.run_ddl_in(
             &attempt.sql,
             Some(&attempt.context),
             attempt.is_unrestricted,
         );
         let mut result = result.await;
+        if let Some((oid, owner)) = lent.filter(|_| result.is_ok()) {
+            self.session.set_type_owner(oid, &owner).await?;
+        }
         if let Some(triggers) = own_triggers.filter(|_| result.is_ok()) {
             self.session.restore_triggers(&triggers).await?;
         }

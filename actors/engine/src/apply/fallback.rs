@@ -1,5 +1,7 @@
 //! Fallbacks that the applier tries when a logical replica rejects a replayed DDL statement.
 
+use super::ddl::upper_tokens;
+
 /// SQLSTATE prefixes of errors that the statement did not cause: connection failure, deadlock,
 /// insufficient resources, operator intervention, disk error and unavailable lock.
 const TRANSIENT: [&str; 6] = ["08", "40", "53", "57", "580", "55P03"];
@@ -30,6 +32,9 @@ pub enum Fallback {
     /// Transfer ownership of the replicated tables to the unprivileged role that replays
     /// statements.
     TransferOwnership,
+    /// Make the author the owner of the altered domain or enum while the statement runs. PostgreSQL does
+    /// not lock such a type, so a change of its owner can commit before an earlier statement does.
+    LendOwnership,
     /// Run the statement as its author, but outside the restricted context, which rejects a
     /// `SET role` clause.
     Unrestricted,
@@ -68,6 +73,15 @@ pub struct FallbackContext<'a> {
     pub sets_schema_owner: bool,
     /// Whether a name in the statement may start with the source's database.
     pub names_database: bool,
+    /// The result of [`needs_type_owner`].
+    pub needs_type_owner: bool,
+}
+
+/// Returns whether only the owner of a type can have run a statement, which keeps that owner.
+#[must_use]
+pub fn needs_type_owner(tag: &str, sql: &str) -> bool {
+    matches!(tag, "ALTER DOMAIN" | "ALTER TYPE")
+        && !upper_tokens(sql).windows(2).any(|it| it == ["OWNER", "TO"])
 }
 
 /// Returns whether an error is transient, so that the same statement can be retried later.
@@ -107,6 +121,10 @@ impl FallbackContext<'_> {
             ),
             (Fallback::EmptyPartitions, is_of_rows),
             (Fallback::TransferOwnership, is_denied_to_stand_in),
+            (
+                Fallback::LendOwnership,
+                is_denied && self.has_owners && self.needs_type_owner,
+            ),
             (Fallback::Unrestricted, is_denied && self.only_sets_role),
             (
                 Fallback::AsSuperuser,
@@ -176,6 +194,28 @@ mod tests {
         );
         assert_eq!(all(alter, "23505"), [EmptyStaleTables, EmptyPartitions]);
         assert_eq!(all(alter, "42P01"), []);
+    }
+
+    #[test]
+    fn ownership_is_lent_only_for_a_statement_that_proves_it() {
+        for (tag, sql, expected) in [
+            (
+                "ALTER TYPE",
+                "ALTER TYPE e ADD VALUE 'owner to'",
+                &[LendOwnership][..],
+            ),
+            // Any role can name the current owner.
+            ("ALTER TYPE", "ALTER TYPE e owner/**/to r", &[]),
+            ("GRANT", "GRANT USAGE ON TYPE e TO r", &[]),
+        ] {
+            let context = FallbackContext {
+                tag,
+                has_owners: true,
+                needs_type_owner: needs_type_owner(tag, sql),
+                ..FallbackContext::default()
+            };
+            assert_eq!(all(context, "42501"), expected, "{sql}");
+        }
     }
 
     #[test]

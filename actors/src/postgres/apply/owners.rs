@@ -5,7 +5,7 @@
 //! DDL and must therefore own the replicated objects.
 
 use pgcapture_engine::{
-    apply::effects::{Effects, OwnedObject},
+    apply::effects::{Effects, Object, OwnedObject},
     dump::TableName,
     tables::coverage::sql_name,
 };
@@ -49,6 +49,36 @@ impl Session {
         let mut all = guard::drops(&mut self.connection).await?;
         all.extend(statements);
         self.run_own_ddl(all).await
+    }
+
+    /// Makes `role` the owner of a domain or enum, and returns the type's OID and former owner. Does
+    /// nothing if the role has a grant on the type, which changing the owner back would remove.
+    pub(crate) async fn lend_type(
+        &mut self,
+        object: &Object,
+        role: &str,
+    ) -> Result<Option<(u32, String)>, PgError> {
+        let sql = "SELECT t.oid, pg_get_userbyid(typowner) AS owner \
+             FROM pg_type t JOIN pg_namespace n ON n.oid = typnamespace, pg_roles r \
+             WHERE nspname = $1::name AND typname = $2::name AND rolname = $3::name AND typtype IN ('d', 'e') \
+             AND NOT EXISTS (SELECT FROM aclexplode(typacl) WHERE r.oid IN (grantor, grantee))";
+        let found = self
+            .connection
+            .query(sql, &[&object.schema, &object.name, &role])
+            .await?;
+        let Some(row) = found.first().filter(|_| self.is_superuser()) else {
+            return Ok(None);
+        };
+        let (oid, owner) = (row.get("oid")?, row.get("owner")?);
+        self.set_type_owner(oid, role).await?;
+        Ok(Some((oid, owner)))
+    }
+
+    pub(crate) async fn set_type_owner(&mut self, oid: u32, role: &str) -> Result<(), PgError> {
+        let sql = "SELECT format('ALTER TYPE %s.%I OWNER TO %I', typnamespace::regnamespace, typname, $2::text) \
+             FROM pg_type WHERE oid = $1";
+        let statements = self.connection.query_column(sql, &[&oid, &role]).await?;
+        self.run_own_ddl(statements).await
     }
 
     /// Creates the `pgcapture_replay` role and makes it the owner of `relations` and their

@@ -111,6 +111,38 @@ async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn ddl_on_a_type_is_replayed_after_a_new_owner_has_overtaken_it() -> Result<()> {
+    let roles = "CREATE ROLE leaver; CREATE ROLE heir";
+    let schema = format!(
+        "{roles}; CREATE TABLE done (id int PRIMARY KEY); CREATE TYPE e AS ENUM ('a'); CREATE DOMAIN d AS int; \
+         REVOKE USAGE ON TYPE e FROM public; ALTER TYPE e OWNER TO leaver; ALTER TYPE d OWNER TO leaver"
+    );
+    let pair = Pair::of(&schema, "").await?;
+    pair.replica.sql(roles).await?;
+    pair.follow("--whole-schema").await?;
+    let source = &pair.harness.server;
+    let slow = source.session("postgres").await?;
+    for (statement, overtaking) in [
+        ("ALTER TYPE e ADD VALUE 'b'", "ALTER TYPE e OWNER TO heir"),
+        (
+            "ALTER DOMAIN d ADD CHECK (VALUE > 5) NOT VALID",
+            "REASSIGN OWNED BY leaver TO heir; CREATE VIEW v AS SELECT 1",
+        ),
+    ] {
+        slow.sql(&format!("BEGIN; SET LOCAL ROLE leaver; {statement}"))
+            .await?;
+        source.sql(overtaking).await?;
+        slow.sql("COMMIT").await?;
+    }
+    pair.until_applied().await?;
+    assert_eq!(pair.schema_differences().await?, [""; 0]);
+    let owners =
+        "SELECT string_agg(typowner::regrole::text, ' ') FROM pg_type WHERE typname IN ('d', 'e')";
+    assert_eq!(pair.replica.value(owners).await?, "heir heir");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn owners_follow_a_reassignment_among_concurrent_transactions() -> Result<()> {
     let roles = "CREATE ROLE leaver; CREATE ROLE heir";
     let schema = format!(
