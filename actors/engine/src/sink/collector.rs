@@ -29,6 +29,7 @@ use self::tables::{Difference, Tables};
 use super::{
     error::SinkError,
     event::{Batch, Batching, Body, DeadLetter, Event, Operation, Row, dump_version},
+    former_rules,
     frames::{Delivery, Message},
     mapping::{Growth, HashKey, Mapped, Mapping},
     progress::{Moved, Request},
@@ -108,8 +109,8 @@ pub struct Collector {
     batch_memory: usize,
     hash_key: Option<HashKey>,
     tables: Tables,
-    /// Whether the mappings in `tables` include the former rules.
-    uses_former_rules: bool,
+    /// The commit time that selects the former rules. `None` at a dump row.
+    rules_time: Option<PgTime>,
     /// The last change that is in the target or in some work.
     position: Option<Checkpoint>,
     transaction_id: Option<u32>,
@@ -175,7 +176,7 @@ impl Collector {
             options,
             batch_memory: GROWTH_MIN,
             tables: Tables::default(),
-            uses_former_rules: false,
+            rules_time: None,
             position,
             transaction_id: None,
             dump: DumpId::default(),
@@ -346,7 +347,9 @@ impl Collector {
             } else if is_new {
                 let query = parsed.change.text("query").unwrap_or_default();
                 let statement = statement.insert(Statement::parse(query, Vec::new()));
-                renames::check_statement(&self.options.settings.rules, statement, parsed.change)?;
+                let settings = &self.options.settings;
+                let former = settings.former_rules.at(self.rules_time);
+                renames::check_statement(&settings.rules, former, statement, parsed.change)?;
             }
         }
         let mut is_barrier = false;
@@ -376,12 +379,15 @@ impl Collector {
 
     /// Applies the former rules to the changes from before their removal, and to no dump row.
     fn choose_rules(&mut self, message: &Message, scan: &mut Scan<'_>) {
-        let is_covered = match (message.dump_position, message.commit_time) {
-            (Some(_), _) => false,
-            (None, Some(time)) => self.options.settings.former_rules.cover(time),
-            (None, None) => return,
-        };
-        if mem::replace(&mut self.uses_former_rules, is_covered) != is_covered {
+        let time = message
+            .commit_time
+            .or(self.rules_time)
+            .filter(|_| message.dump_position.is_none());
+        let (former, before) = (
+            &self.options.settings.former_rules,
+            mem::replace(&mut self.rules_time, time),
+        );
+        if former.at(time).len() != former.at(before).len() {
             self.tables.forget_mappings();
             scan.mapping = None;
         }
@@ -412,12 +418,15 @@ impl Collector {
     ) -> Result<(Arc<Mapping>, bool), SinkError> {
         let (settings, key) = (&self.options.settings, self.hash_key.as_ref());
         let build = |table: Table, lists_all_columns| {
-            if !self.uses_former_rules {
+            let former = settings.former_rules.at(self.rules_time);
+            if former.is_empty() {
                 return Mapping::new(table, lists_all_columns, &settings.rules, key);
             }
             let with = |rules: &Rules| Mapping::new(table.clone(), lists_all_columns, rules, key);
-            let (former, is_valid) = (&settings.former_rules, |it: &Rules| with(it).is_ok());
-            with(&former.added_to(&settings.rules, &table.name, key.is_some(), is_valid))
+            let rules =
+                former_rules::combine(&settings.rules, former, &table.name, |it| with(it).is_ok());
+            let mapping = with(&rules)?;
+            mapping.check_hash_key().map(|()| mapping)
         };
         self.tables
             .mapping(name, is_delete, build)?

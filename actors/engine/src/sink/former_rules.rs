@@ -3,13 +3,11 @@
 //! After a rename, an operator replaces a rule for the old name with a rule for the new one. The
 //! changes that the sink has not written yet still have the old name, and must stay masked.
 
+use std::cmp::Reverse;
+
 use pgcapture_proto::pgcapture::TableSchema;
 
-use super::{
-    error::SinkError,
-    rules::{Mask, Rules},
-    words,
-};
+use super::{error::SinkError, rules::Rules, words};
 use crate::{
     cluster::{OPTION_VALUE_BYTES_MAX, OptionChanges, Options},
     dump::TableName,
@@ -24,20 +22,32 @@ const LISTS: [(&str, char); 4] = [
     ("mask", ','),
 ];
 
-/// The source's time at the last removal of a rule, in microseconds since 1970.
-const UNTIL: &str = "internal.former.until";
-
-/// Returns the option that stores the removed entries of a list, newest first.
+/// Returns the option that stores the removed entries of a list, newest first. Each entry starts
+/// with the source's time of its removal, in microseconds since 1970, and a space.
 fn stored_name(list: &str) -> String {
     format!("internal.former.{list}")
 }
 
-/// Rules that were removed when their table or column no longer existed.
+/// Rules that were removed when their table or column no longer existed, newest first.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct FormerRules {
-    /// Each element has one rule.
-    rules: Vec<Rules>,
-    until: PgTime,
+pub struct FormerRules(Vec<FormerRule>);
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct FormerRule {
+    pub(super) text: String,
+    /// Has exactly one column rule or filter.
+    pub(super) rule: Rules,
+    removed_at: PgTime,
+}
+
+/// The outcome of removing rules.
+#[derive(Debug, Default)]
+pub struct Removal {
+    pub changes: OptionChanges,
+    /// The removed rules that still apply to pending changes.
+    pub retained: Vec<String>,
+    /// The former rules that exceed the size limit of an option.
+    pub forgotten: Vec<String>,
 }
 
 /// The names in a source's catalog.
@@ -54,16 +64,33 @@ impl SourceNames {
     fn lacks_name_of(&self, rule: &Rules) -> bool {
         let lacks_table = self.captured.iter().all(|it| rule.is_exempt(it));
         // An entry of `columns` also hides the table's other columns, which still exist.
-        lacks_table || rule.columns.is_empty() && !rule.unmatched_columns(&self.schemas).is_empty()
+        let lacks_column =
+            rule.columns.is_empty() && !rule.unmatched_columns(&self.schemas).is_empty();
+        let lacks_filter_column = rule.filters.iter().any(|(pattern, predicate)| {
+            let mut tables = self
+                .schemas
+                .iter()
+                .filter(|it| pattern.matches(&it.schema, &it.table));
+            tables.any(|table| {
+                predicate.names_any(|name| table.columns.iter().all(|it| it.name != name))
+            })
+        });
+        lacks_table || lacks_column || lacks_filter_column
     }
 }
 
-/// Returns the text and the rule of each entry. An invalid list has never been in force.
-fn entries<'a>(text: Option<&'a String>, (list, separator): (&str, char)) -> Vec<(&'a str, Rules)> {
-    let texts = text.and_then(|text| words::split(text, separator).ok());
-    let texts = texts.into_iter().flatten().filter(|it| !it.is_empty());
-    let parse = |text: &str| Rules::parse(&[(list.to_owned(), text.to_owned())].into()).ok();
-    texts.filter_map(|it| Some((it, parse(it)?))).collect()
+/// Returns the entries of a list. A list that cannot be split has never been in force.
+fn entries(list: Option<&String>, separator: char) -> Vec<&str> {
+    let entries = list.and_then(|text| words::split(text, separator).ok());
+    entries
+        .into_iter()
+        .flatten()
+        .filter(|it| !it.is_empty())
+        .collect()
+}
+
+fn parse_entry(list: &str, text: &str) -> Result<Rules, SinkError> {
+    Rules::parse(&[(list.to_owned(), text.to_owned())].into())
 }
 
 impl FormerRules {
@@ -71,77 +98,95 @@ impl FormerRules {
     ///
     /// # Errors
     ///
-    /// Fails if their time is malformed.
+    /// Fails if one is malformed.
     pub fn parse(stored: &Options) -> Result<Self, SinkError> {
-        let until = stored.get(UNTIL).map_or(Ok(0), |it| it.parse::<i64>());
-        let until = until.map_err(|error| SinkError::option(UNTIL, error.to_string()))?;
-        let lists = LISTS.into_iter();
-        let all = lists.flat_map(|list| entries(stored.get(&stored_name(list.0)), list));
-        Ok(Self {
-            rules: all.map(|(_, rule)| rule).collect(),
-            until: PgTime::from_unix_micros(until),
-        })
+        let mut rules = Vec::new();
+        for (list, separator) in LISTS {
+            let name = stored_name(list);
+            for entry in entries(stored.get(&name), separator) {
+                let (time, text) = entry.split_once(' ').unwrap_or_default();
+                let time = time
+                    .parse::<i64>()
+                    .map_err(|it| SinkError::option(&name, it.to_string()))?;
+                rules.push(FormerRule {
+                    text: text.to_owned(),
+                    rule: parse_entry(list, text)?,
+                    removed_at: PgTime::from_unix_micros(time),
+                });
+            }
+        }
+        rules.sort_by_key(|it| Reverse(it.removed_at));
+        Ok(Self(rules))
     }
 
-    /// Returns the changes that store the rules which `after` removes and whose name is gone. A full
-    /// list forgets its oldest entries.
+    /// Retains the rules which `after` removes and whose name is gone.
     #[must_use]
-    pub fn retain(stored: &Options, after: &Options, source: &SourceNames) -> OptionChanges {
-        let mut changes = OptionChanges::new();
-        for list @ (name, separator) in LISTS {
-            let remaining = entries(after.get(name), list);
-            let mut removed = entries(stored.get(name), list);
-            removed.retain(|it| !remaining.contains(it) && source.lacks_name_of(&it.1));
+    pub fn retain(stored: &Options, after: &Options, source: &SourceNames) -> Removal {
+        let mut removal = Removal::default();
+        let now = source.read_at.unix_micros().to_string();
+        for (list, separator) in LISTS {
+            let remaining = entries(after.get(list), separator);
+            let mut removed = entries(stored.get(list), separator);
+            removed.retain(|text| {
+                !remaining.contains(text)
+                    && parse_entry(list, text).is_ok_and(|it| source.lacks_name_of(&it))
+            });
             if removed.is_empty() {
                 continue;
             }
-            let mut earlier = entries(stored.get(&stored_name(name)), list);
-            earlier.retain(|it| !removed.contains(it) && source.lacks_name_of(&it.1));
-            let mut text = String::new();
-            for (entry, _) in removed.into_iter().chain(earlier) {
-                if text.len() + entry.len() <= OPTION_VALUE_BYTES_MAX {
-                    text.push_str(entry);
-                    text.push(separator);
+            let earlier = entries(stored.get(&stored_name(list)), separator).into_iter();
+            let earlier = earlier
+                .filter_map(|it| it.split_once(' '))
+                .filter(|it| !removed.contains(&it.1));
+            let mut value = String::new();
+            for (time, text) in removed.iter().map(|it| (now.as_str(), *it)).chain(earlier) {
+                let entry = format!("{time} {text}{separator}");
+                if value.len() + entry.len() > OPTION_VALUE_BYTES_MAX {
+                    removal.forgotten.push(text.to_owned());
+                    continue;
                 }
+                value += &entry;
+                removal
+                    .retained
+                    .extend(removed.contains(&text).then(|| text.to_owned()));
             }
-            text.pop();
-            changes.insert(stored_name(name), Some(text));
-            let until = source.read_at.unix_micros().to_string();
-            changes.insert(UNTIL.to_owned(), Some(until));
+            removal.changes.insert(stored_name(list), Some(value));
         }
-        changes
+        removal
     }
 
-    /// Returns whether these rules apply to a change with this commit time.
-    pub(super) fn cover(&self, commit_time: PgTime) -> bool {
-        !self.rules.is_empty() && commit_time <= self.until
+    /// Returns the rules that apply to a change with this commit time. None applies without a time.
+    pub(super) fn at(&self, commit_time: Option<PgTime>) -> &[FormerRule] {
+        let count = self
+            .0
+            .partition_point(|it| commit_time.is_some_and(|time| time <= it.removed_at));
+        self.0.get(..count).unwrap_or_default()
     }
+}
 
-    /// Returns `current` with the former rules of a table. It omits those that `is_valid` rejects,
-    /// because removing a rule must get a sink past the halt that the rule has caused.
-    pub(super) fn added_to(
-        &self,
-        current: &Rules,
-        table: &TableName,
-        has_hash_key: bool,
-        is_valid: impl Fn(&Rules) -> bool,
-    ) -> Rules {
-        let mut rules = current.clone();
-        for former in self.rules.iter().filter(|it| !it.is_exempt(table)) {
-            let (mut extended, mut former) = (rules.clone(), former.clone());
-            for (_, mask) in &mut former.masks {
-                if *mask == Mask::Hash && !has_hash_key {
-                    *mask = Mask::Null;
-                }
-            }
-            extended.columns.extend(former.columns);
-            extended.exclude_columns.extend(former.exclude_columns);
-            extended.masks.extend(former.masks);
-            extended.filters.extend(former.filters);
-            if is_valid(&extended) {
-                rules = extended;
-            }
+/// Returns `current` with the former rules of a table. It omits those that `is_valid` rejects, because
+/// removing a rule must get a sink past the halt that the rule has caused.
+pub(super) fn combine(
+    current: &Rules,
+    former: &[FormerRule],
+    table: &TableName,
+    is_valid: impl Fn(&Rules) -> bool,
+) -> Rules {
+    let mut rules = current.clone();
+    for FormerRule { rule, .. } in former.iter().filter(|it| !it.rule.is_exempt(table)) {
+        let mut extended = rules.clone();
+        // Further entries would widen a current list.
+        if !current.lists_columns_of(table) {
+            extended.columns.extend_from_slice(&rule.columns);
         }
-        rules
+        extended
+            .exclude_columns
+            .extend_from_slice(&rule.exclude_columns);
+        extended.masks.extend_from_slice(&rule.masks);
+        extended.filters.extend_from_slice(&rule.filters);
+        if is_valid(&extended) {
+            rules = extended;
+        }
     }
+    rules
 }

@@ -106,6 +106,16 @@ impl Mapping {
         })
     }
 
+    /// Fails if a column is hashed without a key, which only a former rule can ask for.
+    pub(super) fn check_hash_key(&self) -> Result<(), SinkError> {
+        let mut masks = self.outputs.iter().flatten();
+        if self.hash_key.is_none() && masks.any(|it| it.1 == Some(Mask::Hash)) {
+            let reason = "a removed hash still applies to pending changes; set mask_key until the sink has caught up";
+            return Err(rule_mismatch(&self.source, reason));
+        }
+        Ok(())
+    }
+
     /// Fails if a filter names an enum label that does not exist.
     pub(super) fn check_labels(&self) -> Result<(), SinkError> {
         let mut filters = self.filters.iter();
@@ -425,7 +435,7 @@ fn outputs(
             return Err(format!("the table has no column \"{}\"", pattern.column));
         }
     }
-    let keeps_all = !rules.columns.iter().any(|pattern| applies(&pattern));
+    let keeps_all = !rules.lists_columns_of(&table.name);
     let mut outputs = Vec::new();
     for (index, column) in table.columns.iter().enumerate() {
         let names = |pattern: &ColumnPattern| applies(&pattern) && pattern.column == column.name;

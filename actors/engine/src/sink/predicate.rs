@@ -69,6 +69,22 @@ impl Predicate {
         syntax::parse(text).map(Self)
     }
 
+    /// Returns whether `test` holds for any column in the condition.
+    pub(super) fn names_any(&self, test: impl Fn(&str) -> bool) -> bool {
+        let mut pending = vec![&self.0];
+        while let Some(condition) = pending.pop() {
+            match condition {
+                Condition::And(parts) => pending.extend(parts),
+                Condition::Not(inner) => pending.push(inner),
+                Condition::IsNull(name) | Condition::Compare(name, ..) if test(name) => {
+                    return true;
+                }
+                Condition::IsNull(_) | Condition::Compare(..) => {}
+            }
+        }
+        false
+    }
+
     /// Resolves the columns and converts the literals to their types.
     pub(super) fn bind(&self, table: &Table, is_complete: bool) -> Result<BoundPredicate, String> {
         bind(&self.0, table, is_complete).map(BoundPredicate)

@@ -124,6 +124,23 @@ impl Rules {
             && restricted.any(|table| self.is_escaped(&name(former, table), &name(new, table)))
     }
 
+    pub(super) fn lists_columns_of(&self, name: &TableName) -> bool {
+        self.columns
+            .iter()
+            .any(|it| it.table.matches(&name.schema, &name.table))
+    }
+
+    /// Returns whether these rules restrict a table in each way that `other` restricts any table.
+    pub(super) fn replaces(&self, other: &Self, name: &TableName) -> bool {
+        let has_filter = self
+            .filters
+            .iter()
+            .any(|it| it.0.matches(&name.schema, &name.table));
+        other.hidden().all(|it| self.hides(name, &it.column))
+            && (other.columns.is_empty() || self.lists_columns_of(name))
+            && (other.filters.is_empty() || has_filter)
+    }
+
     /// Returns whether a column is masked or excluded.
     pub(super) fn hides(&self, name: &TableName, column: &str) -> bool {
         self.hidden()

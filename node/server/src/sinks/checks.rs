@@ -8,7 +8,10 @@ use pgcapture_engine::{
     codes::{self, sink},
     dump::TableName,
     sink::{
-        allow::redacted, error::SinkError, former_rules::SourceNames, rules::Rules,
+        allow::redacted,
+        error::SinkError,
+        former_rules::{Removal, SourceNames},
+        rules::Rules,
         settings::Settings,
     },
     tables::pattern::TablePattern,
@@ -94,6 +97,28 @@ pub(super) async fn check(services: &Services, stored: &StoredSink, options: &Op
         .extend(check_target(services, &definition, catalog).await);
     checked.settings = Some(definition.settings);
     checked
+}
+
+pub(super) fn describe_removal(removal: &Removal) -> Vec<Check> {
+    let mut checks = Vec::new();
+    if !removal.retained.is_empty() {
+        let text = format!(
+            "these removed rules still apply to pending changes: {}",
+            removal.retained.join("; ")
+        );
+        checks.push(Check {
+            severity: CheckSeverity::Note,
+            ..Check::passed(text)
+        });
+    }
+    if !removal.forgotten.is_empty() {
+        let text = format!(
+            "the sink cannot retain these removed rules: {}",
+            removal.forgotten.join("; ")
+        );
+        checks.push(warning(text).next("add them again if pending changes still have these names"));
+    }
+    checks
 }
 
 fn check_lengths(options: &Options) -> Result<(), SinkError> {

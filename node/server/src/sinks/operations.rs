@@ -67,22 +67,15 @@ impl Sinks {
                 .push(self.announce(&stored, &stale, &settings));
         }
         let retain = |names| FormerRules::retain(&stored.options, &after, names);
-        let retained = checked.names.as_ref().map(retain).unwrap_or_default();
-        if !retained.is_empty() {
-            let text =
-                "the removed rules of renamed or dropped names still apply to pending changes";
-            checked.checks.push(Check {
-                severity: CheckSeverity::Note,
-                ..Check::passed(text)
-            });
-        }
+        let removal = checked.names.as_ref().map(retain).unwrap_or_default();
+        checked.checks.extend(checks::describe_removal(&removal));
         if request.dry_run {
             return Ok(checked.checks);
         }
         let names: Vec<_> = changes.keys().cloned().collect();
         let row_options = resync::row_options(&changes).join(", ");
         changes.extend(restart(&stored));
-        changes.extend(retained);
+        changes.extend(removal.changes);
         if row_options.is_empty() {
             self.services.commit(SINK_KIND, &stored, changes).await?;
         } else {

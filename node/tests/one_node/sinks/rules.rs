@@ -208,3 +208,23 @@ async fn the_backlog_of_a_renamed_table_keeps_its_removed_mask() -> Result<()> {
     it.until_files("out/public/t", &["id", "email"], "SELECT 1, 'public'")
         .await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_intermediate_name_without_a_rule_halts_the_sink() -> Result<()> {
+    let it = SinkFixture::start("CREATE TABLE t (id bigint PRIMARY KEY, email text)").await?;
+    let add =
+        format!("sink add out --to $LAKE/out {JSON} --mask public.t.email=null\nsink pause out");
+    it.node.run(&add).await?;
+    let renames = "ALTER TABLE t RENAME TO u; ALTER TABLE u RENAME email TO mail; \
+                   INSERT INTO u VALUES (1, 'private'); ALTER TABLE u RENAME TO v";
+    it.server.sql(renames).await?;
+    it.node
+        .run("sink set out mask=public.v.mail=null\nsink resume out")
+        .await?;
+    it.until_error("out", "halted", "PGC-K13").await?;
+    let correct = "sink show out # rename to public.u, … public.t.email=null
+                   sink set out 'mask=*.*.email=null,*.*.mail=null'";
+    it.node.run(correct).await?;
+    it.until_files("out/public/u", &["id", "mail"], "SELECT 1, NULL")
+        .await
+}

@@ -8,7 +8,7 @@ use crate::{
     codes::sink::{NO_STREAM, RULE_MISMATCH},
     delivery::schemas::Statement,
     dump::TableName,
-    sink::{error::SinkError, rules::Rules},
+    sink::{error::SinkError, former_rules::FormerRule, rules::Rules},
 };
 
 /// Fails if a table's new name has fewer column rules or filters than a former name, whose schema is
@@ -36,6 +36,7 @@ pub(super) fn check_table(
 /// restart, and for a transaction that records no schemas.
 pub(super) fn check_statement(
     rules: &Rules,
+    former_rules: &[FormerRule],
     statement: &Statement,
     row: &Change<'_>,
 ) -> Result<(), SinkError> {
@@ -46,6 +47,15 @@ pub(super) fn check_statement(
             "the schema \"{from}\" was renamed to \"{to}\", which its column rules or filters do not match"
         );
         return Err(SinkError::new(&RULE_MISMATCH, message));
+    }
+    if let Statement::RenameSchema { from, to } = statement {
+        check_former_rules(rules, former_rules, to, |rule, other| {
+            let mut tables = rule.restrictions().flat_map(|it| it.tables_in(from));
+            tables.all(|table| {
+                let (schema, table) = (to.clone(), table.to_owned());
+                other.replaces(rule, &TableName { schema, table })
+            })
+        })?;
     }
     if !matches!(
         statement,
@@ -67,6 +77,13 @@ pub(super) fn check_statement(
                 "the column \"{from}\" of {name} was renamed to \"{to}\", which is not masked or excluded"
             );
             return Err(SinkError::new(&RULE_MISMATCH, message));
+        } else if let Statement::RenameColumn { from, to } = statement {
+            check_former_rules(
+                rules,
+                former_rules,
+                &format!("{name}.{to}"),
+                |rule, other| !rule.hides(&name, from) || other.hides(&name, to),
+            )?;
         } else if let Statement::Rename { from, to } = statement
             && to.table == name.table
         {
@@ -76,7 +93,36 @@ pub(super) fn check_statement(
                 table: from.table.clone(),
             };
             check_table(rules, Some(&former), &name)?;
+            check_former_rules(rules, former_rules, &name.to_string(), |rule, other| {
+                !rule.is_escaped(&former, &name) || other.replaces(rule, &name)
+            })?;
         }
     }
     Ok(())
+}
+
+/// Fails unless each former rule has a successor under the new name, which may be only the first of
+/// several. `is_kept` gets a former rule, and rules that may contain its successor.
+fn check_former_rules(
+    current: &Rules,
+    former: &[FormerRule],
+    new_name: &str,
+    is_kept: impl Fn(&Rules, &Rules) -> bool,
+) -> Result<(), SinkError> {
+    let all = || {
+        [current]
+            .into_iter()
+            .chain(former.iter().map(|it| &it.rule))
+    };
+    let Some(lost) = former
+        .iter()
+        .find(|it| !all().any(|other| is_kept(&it.rule, other)))
+    else {
+        return Ok(());
+    };
+    let message = format!(
+        "after a rename to {new_name}, no rule replaces the removed rule {}",
+        lost.text
+    );
+    Err(SinkError::new(&RULE_MISMATCH, message))
 }

@@ -192,7 +192,7 @@ impl Tables {
     }
 
     /// Returns the mapping of a table, or `None` if the session has sent no schema for it. The flag
-    /// is set if the mapping is new. `build` gets the table, and whether that lists all columns.
+    /// is set if the mapping is new. The arguments of `build` are the first two of [`Mapping::new`].
     pub(super) fn mapping(
         &mut self,
         (schema, table): (&str, &str),

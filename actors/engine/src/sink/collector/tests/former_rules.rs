@@ -10,14 +10,25 @@ const REMOVED_AT: i64 = 2_000_000_000_000_000;
 
 /// Removes all rules from `stored`, while the source has only this table.
 fn remove_rules(stored: &mut Options, table: &str, columns: &[(&str, u32)]) {
+    assert!(remove_at(stored, schema(table, 1, columns), REMOVED_AT).is_empty());
+}
+
+/// Returns the forgotten rules.
+fn remove_at(stored: &mut Options, table: TableSchema, micros: i64) -> Vec<String> {
     let source = SourceNames {
-        captured: vec![TableName::public(table)],
-        schemas: vec![schema(table, 1, columns)],
-        read_at: PgTime::from_unix_micros(REMOVED_AT),
+        captured: vec![TableName::public(&table.table)],
+        schemas: vec![table],
+        read_at: PgTime::from_unix_micros(micros),
     };
-    let changes = FormerRules::retain(stored, &options(&[]), &source);
+    let removal = FormerRules::retain(stored, &options(&[]), &source);
     stored.retain(|name, _| name.starts_with("internal."));
-    stored.extend(changes.into_iter().map(|(name, it)| (name, it.unwrap())));
+    stored.extend(
+        removal
+            .changes
+            .into_iter()
+            .map(|(name, it)| (name, it.unwrap())),
+    );
+    removal.forgotten
 }
 
 fn session(stored: &Options) -> Session {
@@ -68,24 +79,50 @@ fn only_the_rule_of_a_missing_column_is_retained() {
 }
 
 #[test]
-fn a_hash_without_its_key_becomes_null() {
-    let mut stored = options(&[("mask", "*.users.name=hash")]);
-    remove_rules(&mut stored, "people", &[("id", INT8)]);
-    assert_eq!(
-        written(&mut session(&stored), REMOVED_AT),
-        Session::new(&[]).events("", "id=1 name=NULL bio=x")
-    );
+fn a_filter_on_a_dropped_column_is_retained() {
+    for (filter, expected) in [
+        ("users: id > 1 OR name = 'bob'", ""),
+        ("users: id > 1", "Insert 1,ann,x"),
+    ] {
+        let mut stored = options(&[("filter", filter)]);
+        remove_rules(&mut stored, "users", &[("id", INT8)]);
+        assert_eq!(written(&mut session(&stored), REMOVED_AT), expected);
+    }
 }
 
 #[test]
-fn later_removals_keep_earlier_rules_up_to_the_limit() {
+fn a_former_column_list_does_not_widen_the_current_one() {
+    let mut stored = options(&[("columns", "public.users.name")]);
+    remove_rules(&mut stored, "people", &[("id", INT8)]);
+    let mut session = session(&stored);
+    session.collector.options.settings.rules =
+        Rules::parse(&options(&[("columns", "*.*.bio")])).unwrap();
+    assert_eq!(written(&mut session, REMOVED_AT), "Insert 1,x");
+}
+
+#[test]
+fn a_hash_without_its_key_halts_the_sink() {
+    let mut stored = options(&[("mask", "*.users.id=hash")]);
+    remove_rules(&mut stored, "people", &[("id", INT8)]);
+    let mut session = session(&stored);
+    assert_eq!(written(&mut session, REMOVED_AT), "");
+    assert!(session.failure().message.contains("set mask_key"));
+}
+
+#[test]
+fn later_removals_keep_earlier_rules_and_their_times_up_to_the_limit() {
     let mut stored = options(&[("mask", "*.users.name='-'")]);
     remove_rules(&mut stored, "people", &[("id", INT8)]);
-    let longest = format!("a.b.c='{}'", "x".repeat(OPTION_VALUE_BYTES_MAX - 8));
-    for (mask, expected) in [("a.b.c=null", "Insert 1,-,x"), (&longest, "Insert 1,ann,x")] {
-        stored.insert("mask".to_owned(), mask.to_owned());
-        remove_rules(&mut stored, "people", &[("id", INT8)]);
-        assert!(stored.values().all(|it| it.len() <= OPTION_VALUE_BYTES_MAX));
-        assert_eq!(written(&mut session(&stored), REMOVED_AT), expected);
-    }
+    stored.insert("mask".to_owned(), "a.b.c=null".to_owned());
+    assert!(remove_at(&mut stored, users(), REMOVED_AT + 9).is_empty());
+    let mut session = session(&stored);
+    assert_eq!(written(&mut session, REMOVED_AT), "Insert 1,-,x");
+    assert_eq!(written(&mut session, REMOVED_AT + 1), "Insert 1,ann,x");
+
+    let long = format!("a.b.c='{}'", "x".repeat(OPTION_VALUE_BYTES_MAX - 60));
+    stored.insert("mask".to_owned(), long);
+    assert_eq!(
+        remove_at(&mut stored, users(), REMOVED_AT + 10),
+        ["*.users.name='-'"]
+    );
 }
