@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 #
 # Runs all checks and tests in two phases: the build beside the downloads and most linters, then the tests beside
-# clippy and rustdoc. The run fails if any step fails, or if no test ran.
+# the other linters and rustdoc. The run fails if any step fails, or if no test ran.
 
 # The only test that runs cargo to build something.
 quickstart_test=quickstart_shows_changes_to_a_new_user
@@ -122,20 +122,29 @@ build_steps() {
 download_and_lint_steps() {
     local job
     step "test tools" install_test_tools
+    start_job python_steps
     step "other PostgreSQL versions" use_other_majors
-    step "Python" check_python
-    start_job step "SQL" check_sql
-    step "Python client" check_python_client
-    step "Python tests of the alerts and the chart" check_operations_tests
-    step "Python tests of the console" check_console_tests
     step "JavaScript" check_javascript
-    step "Protocol Buffers" check_proto
     step "Go" check_go
-    step "C and Java" check_other_languages
     step "licences, crate sources and dependency rules" check_dependencies
     step "client packages" check_packages
     step "security advisories" check_advisories
     await_job "$job"
+}
+
+python_steps() {
+    step "Python" check_python
+    step "Python client" check_python_client
+    step "Python tests of the alerts and the chart" check_operations_tests
+    step "Python tests of the console" check_console_tests
+}
+
+# The linters that no test depends on. They use only the CPU time that the build and the tests leave.
+background_lint_steps() {
+    renice -n "${PGCAPTURE_LINT_NICE:-19}" -p "$BASHPID" >/dev/null
+    step "Protocol Buffers" check_proto
+    step "C and Java" check_other_languages
+    step "SQL" check_sql
 }
 
 # The steps that need cargo's lock on the build directory. They run one after another, during the other tests. The
@@ -153,7 +162,7 @@ cargo_steps() {
         cargo doc --workspace --lib --no-deps --locked
 }
 
-# Runs the tests that are not written in Rust, side by side. Their clusters, Prometheus and Chromium use CPU time for as
+# Runs the tests that are written in Python, side by side. Their clusters, Prometheus and Chromium use CPU time for as
 # long as they run, as Pulsar does in the Rust tests. The two sets therefore cost less one after the other.
 # Sets `has_failed` on a failure.
 installation_steps() {
@@ -165,9 +174,7 @@ installation_steps() {
     started[operations]=$job
     start_job step "tests of the console" console_tests >"$logs/console" 2>&1
     started[console]=$job
-    start_job step "tests of the packages" package_tests "$target/$profile/pgcapture" >"$logs/packages" 2>&1
-    started[packages]=$job
-    for name in client operations console packages; do
+    for name in client operations console; do
         await_job "${started[$name]}" || has_failed=true
         cat "$logs/$name" >&2
     done
@@ -176,19 +183,28 @@ installation_steps() {
 # test_steps OPTIONS…: runs the tests and `cargo_steps` side by side. Both run to their end, even if the other fails.
 # Sets `has_failed` on a failure.
 test_steps() {
-    local bin other_majors=() cargo_job
+    local bin other_majors=() cargo_job packages_job
     for bin in "${PGCAPTURE_PG_OLDER_BIN:-}" "${PGCAPTURE_PG_NEWER_BIN:-}"; do
         if [[ -n $bin ]]; then other_majors+=(--also-on "$(postgres_major "$bin")" "$bin"); fi
     done
     start_job cargo_steps >"$logs/cargo-steps" 2>&1
     cargo_job=$job
-    if ! $fast; then installation_steps; fi
+    if ! $fast; then
+        # These tests use one core at most, so the Rust tests do not wait for them.
+        start_job step "tests of the packages" package_tests "$target/$profile/pgcapture" >"$logs/packages" 2>&1
+        packages_job=$job
+        installation_steps
+    fi
     start_job step "tests: unit, property, contract, end to end, examples" \
         run_binaries tests --skip "$quickstart_test" "${other_majors[@]}" "$@"
     await_job "$job" || has_failed=true
     say "waiting for the steps that ran beside the tests; their output follows"
     await_job "$cargo_job" || has_failed=true
     cat "$logs/cargo-steps" >&2
+    if ! $fast; then
+        await_job "$packages_job" || has_failed=true
+        cat "$logs/packages" >&2
+    fi
 }
 
 # skipped_tests: prints a line for each test of each run that reported itself as skipped (deploy/harness/src/skip.rs).
@@ -242,7 +258,7 @@ report() {
 }
 
 run_tests() {
-    local majors=() fast=false has_failed=false left_out=() major job
+    local majors=() fast=false has_failed=false left_out=() major job build_job lint_job
     while (($# > 0)); do
         case $1 in
             --pg) IFS=, read -r -a majors <<<"${2:-}"; shift ;;
@@ -264,15 +280,22 @@ run_tests() {
     step "scripts" check_scripts
     step "format" cargo fmt --all --check
     start_job build_steps
+    build_job=$job
     if $fast; then
         left_out=(--skip quickstart_)
         command -v python3 >/dev/null || apt_install python3
     else
         download_and_lint_steps
+        start_job background_lint_steps >"$logs/linters" 2>&1
+        lint_job=$job
     fi
-    await_job "$job"
+    await_job "$build_job"
 
     test_steps "${left_out[@]}"
+    if ! $fast; then
+        await_job "$lint_job" || has_failed=true
+        cat "$logs/linters" >&2
+    fi
     for major in "${majors[@]}"; do
         if $has_failed; then break; fi
         start_job step "end-to-end tests on PostgreSQL $major" end_to_end "$major" "${left_out[@]}"

@@ -37,7 +37,14 @@ const SETTINGS: &str = include_str!("kafka/server.properties");
 const CLIENT: &str = include_str!("../../python/kafka_client.py");
 const CLUSTER_ID: &str = "cGdjYXB0dXJlLXRlc3RzAA";
 
-const QUICK_START_FLAGS: &[&str] = &["-Xmx384m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"];
+const QUICK_START_FLAGS: &[&str] = &[
+    "-Xmx384m",
+    "-XX:+UseSerialGC",
+    "-XX:TieredStopAtLevel=1",
+    "-XX:CompileThresholdScaling=5",
+    "-XX:+UnlockDiagnosticVMOptions",
+    "-XX:-BytecodeVerificationRemote",
+];
 
 /// The heap of Kafka's own start script.
 const OPTIMIZED_FLAGS: &[&str] = &["-Xms1g", "-Xmx1g", "-XX:+UseParallelGC"];
