@@ -77,7 +77,8 @@ pub struct FallbackContext<'a> {
     pub needs_type_owner: bool,
 }
 
-/// Returns whether only the owner of a type can have run a statement, which keeps that owner.
+/// Returns whether a statement on a type proves that its author had the owner's rights. `OWNER TO` does
+/// not, because any role may name the current owner.
 #[must_use]
 pub fn needs_type_owner(tag: &str, sql: &str) -> bool {
     matches!(tag, "ALTER DOMAIN" | "ALTER TYPE")
@@ -204,7 +205,6 @@ mod tests {
                 "ALTER TYPE e ADD VALUE 'owner to'",
                 &[LendOwnership][..],
             ),
-            // Any role can name the current owner.
             ("ALTER TYPE", "ALTER TYPE e owner/**/to r", &[]),
             ("GRANT", "GRANT USAGE ON TYPE e TO r", &[]),
         ] {

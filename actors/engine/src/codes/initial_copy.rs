@@ -153,11 +153,11 @@ pub const REFERS_TO_UNCAPTURED: ErrorCode = ErrorCode {
 
 pub const DATABASE_PRIVILEGES: ErrorCode = ErrorCode {
     code: "PGC-I15",
-    title: "a role has other privileges on the replica's database than on the source's",
+    title: "a role has different privileges on the replica's database than on the source's",
     text: "DDL is replayed as the role that originally ran it. The database's owner and grants are not \
            copied, so the replica halts when that role creates a schema. On PostgreSQL 15 and later, it \
-           also halts when the owner creates a table in schema public. Any DDL halts it if its author is a \
-           superuser only on the replica.",
+           also halts when the owner creates a table in schema public. The DDL of a role that is a \
+           superuser only on the replica halts the replica too, so that the role gains no rights.",
     next: "run the statements shown in the warning on the replica",
 };
 
