@@ -83,7 +83,14 @@ pub async fn copy(
     }
     target.check(&mut source, &plan).await?;
     target.adapt(&mut source, &mut plan).await?;
-    let archive = Archive::read(programs, &options.source, snapshot.name(), &plan).await?;
+    let archive = Archive::read(
+        programs,
+        &options.source,
+        &mut source,
+        snapshot.name(),
+        &plan,
+    )
+    .await?;
     let guarded = target.guarded_entries(&mut source, &plan).await?;
     let templates = target.column_templates(&mut source).await?;
     let tables = archive.section("pre-data", &guarded, &templates).await?;

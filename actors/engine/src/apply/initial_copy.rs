@@ -11,6 +11,8 @@ mod column_order;
 
 mod guarded;
 
+mod index_order;
+
 mod literals;
 
 mod pieces;
@@ -23,6 +25,7 @@ pub use self::{
     },
     column_order::{ColumnTemplate, ColumnTemplates, with_column_order},
     guarded::{EntryKey, GuardedEntries, GuardedEntry, Step, steps},
+    index_order::{IndexEntry, with_index_order},
     literals::standard_statements,
     pieces::{PIECE_BYTES, Piece, TableSize, cut},
     progress::{CopyProgress, CopyStep, TableCopy},

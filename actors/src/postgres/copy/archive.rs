@@ -3,8 +3,8 @@
 use std::io::Write as _;
 
 use pgcapture_engine::apply::initial_copy::{
-    ColumnTemplates, GuardedEntries, choose, choose_all, standard_statements, with_column_order,
-    without_tablespaces,
+    ColumnTemplates, GuardedEntries, IndexEntry, choose, choose_all, standard_statements,
+    with_column_order, with_index_order, without_tablespaces,
 };
 use tempfile::{NamedTempFile, TempPath};
 
@@ -12,7 +12,7 @@ use super::{
     CopyError, Plan, Section,
     programs::{Programs, run},
 };
-use crate::postgres::{Config, dump::LOCK_TIMEOUT};
+use crate::postgres::{Config, Connection, PgError, dump::LOCK_TIMEOUT};
 
 /// Options that omit the parts restored only with the whole schema. Privileges and owners refer to
 /// roles of another server.
@@ -34,7 +34,8 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// Dumps the schema with `pg_dump`, in the exported snapshot named `snapshot`.
+    /// Dumps the schema with `pg_dump`, in the exported snapshot named `snapshot`. `source` must read
+    /// that snapshot too.
     ///
     /// # Errors
     ///
@@ -42,6 +43,7 @@ impl Archive {
     pub async fn read(
         programs: Programs,
         config: &Config,
+        source: &mut Connection,
         snapshot: &str,
         plan: &Plan,
     ) -> Result<Self, CopyError> {
@@ -85,8 +87,10 @@ impl Archive {
             true => choose_all(&list, plan.has_extension_comments),
             false => choose(&list, &plan.needed),
         };
+        let indexes = index_order(source).await;
+        let indexes = indexes.map_err(CopyError::on_source("list the indexes"))?;
         let mut list = temporary()?;
-        let written = list.write_all(chosen.as_bytes());
+        let written = list.write_all(with_index_order(&chosen, &indexes).as_bytes());
         written.map_err(|source| CopyError::Io {
             action: "write the list of objects to restore".to_owned(),
             source,
@@ -124,6 +128,17 @@ impl Archive {
         let script = without_tablespaces(&standard_statements(&script), &self.missing_tablespaces);
         Ok(Section::of(with_column_order(script, templates), guarded))
     }
+}
+
+async fn index_order(source: &mut Connection) -> Result<Vec<IndexEntry>, PgError> {
+    let rows = source.query(include_str!("index_order.sql"), &[]).await?;
+    let entries = rows.iter().map(|row| {
+        Ok(IndexEntry {
+            table_oid: row.get("table_oid")?,
+            object: (row.get("catalog_oid")?, row.get("object_oid")?),
+        })
+    });
+    entries.collect()
 }
 
 fn temporary() -> Result<NamedTempFile, CopyError> {

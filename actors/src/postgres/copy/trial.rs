@@ -36,7 +36,7 @@ impl TrialRestore {
         let mut plan = Plan::of(&mut source, &scope).await?;
         plan.adapt(&mut source, replica).await?;
         let programs = Programs::find(source.server_version()).await?;
-        let archive = Archive::read(programs, config, &snapshot, &plan).await?;
+        let archive = Archive::read(programs, config, &mut source, &snapshot, &plan).await?;
         Ok(Self {
             source,
             plan,

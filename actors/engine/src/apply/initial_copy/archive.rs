@@ -73,7 +73,7 @@ pub fn choose_all(list: &str, has_extension_comments: bool) -> String {
 }
 
 /// Parses a line such as `216; 1259 16397 TABLE app orders postgres`.
-fn entry(line: &str) -> Option<(ObjectId, &str)> {
+pub(super) fn entry(line: &str) -> Option<(ObjectId, &str)> {
     let (number, rest) = line.split_once("; ")?;
     number.parse::<u32>().ok()?;
     let (catalog, rest) = rest.split_once(' ')?;
