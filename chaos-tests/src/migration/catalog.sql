@@ -21,11 +21,7 @@ WITH relations AS (
 ), roots AS (
     SELECT * FROM tables WHERE NOT is_partition
 ), others AS (
-    -- A foreign key uses the oldest index that fits. The control database is restored with pg_dump, which changes that
-    -- order, so a table with two such indexes counts as having no key.
-    SELECT table_oid AS other_oid, "table" AS other, is_partitioned AS other_is_partitioned, has_key AND (
-        SELECT count(*) < 2 FROM pg_index WHERE indrelid = table_oid AND indisunique AND indnkeyatts = 1
-    ) AS other_has_key
+    SELECT table_oid AS other_oid, "table" AS other, is_partitioned AS other_is_partitioned, has_key AS other_has_key
     FROM roots
 ), partitions AS (
     SELECT tables.*, inhparent::regclass::text AS parent FROM tables JOIN pg_inherits ON inhrelid = table_oid WHERE is_partition

@@ -19,6 +19,13 @@ const TABLE_PRIVILEGES: &str = "SELECT,INSERT,REFERENCES,DELETE,TRIGGER,TRUNCATE
 const ONLY_INHERITED: &str =
     "UPDATE pg_constraint SET conislocal = false WHERE contype = 'n' AND coninhcount > 0";
 
+/// Selects the start of the heading that each index has in a dump, oldest first.
+const INDEX_HEADINGS: &str = "SELECT format('Name: %s; Schema: %s;', \
+      coalesce(t.relname || ' ' || conname || '; Type: CONSTRAINT', i.relname || '; Type: INDEX'), nspname) \
+     FROM pg_index JOIN pg_class i ON i.oid = indexrelid JOIN pg_class t ON t.oid = indrelid \
+     JOIN pg_namespace n ON n.oid = t.relnamespace LEFT JOIN pg_constraint ON conindid = i.oid AND contype <> 'f' \
+     ORDER BY i.oid";
+
 /// A plain-text dump without pgcapture's own objects.
 #[derive(Debug)]
 pub(super) struct Dump(String);
@@ -51,6 +58,23 @@ impl Dump {
         let text = entries.join(ENTRY_START);
         let without_psql_commands = text.lines().filter(|line| !line.starts_with('\\'));
         Self(without_psql_commands.collect::<Vec<_>>().join("\n"))
+    }
+
+    /// Sorts the indexes by their age in a database, because a foreign key uses the oldest that fits.
+    pub(super) async fn with_index_order(self, server: &Server, database: &str) -> Result<Self> {
+        let headings = server.session(database).await?.sql(INDEX_HEADINGS).await?;
+        let headings: Vec<_> = headings.into_iter().flatten().flatten().collect();
+        let rank = |entry: &str| headings.iter().position(|it| entry.starts_with(it));
+        let (mut entries, mut rest) = (Vec::new(), Vec::new());
+        for entry in self.0.split(ENTRY_START) {
+            match rest.is_empty() && rank(entry).is_none() {
+                true => entries.push(entry),
+                false => rest.push(entry),
+            }
+        }
+        rest.sort_by_cached_key(|entry| rank(entry).unwrap_or(usize::MAX));
+        entries.extend(rest);
+        Ok(Self(entries.join(ENTRY_START)))
     }
 
     /// Restores the dump into an empty database.
