@@ -14,7 +14,7 @@ use pgcapture_actors::{
     log::pulsar::TopicInfo,
     postgres::{
         Config, Connection, Replication, Secret,
-        catalog::{self, mark_slot_sql},
+        catalog::{self, mark_slot_sql, pglogical},
         ddl::unrecorded,
     },
 };
@@ -410,7 +410,10 @@ impl Sources {
                 tracing::info!(source = wanted.source.name, sql, "changing a source");
                 connection.batch_execute(sql).await?;
             }
-            plan.mirror(&mut connection, &wanted.source).await?;
+            let source = &wanted.source;
+            let mirrored =
+                pglogical::mirror(&mut connection, &source.slot, &source.publication).await?;
+            plan.warn_of_late_tables(source, &mirrored);
         }
         let (before, after) = (&wanted.before, &wanted.source);
         if before.publication != after.publication {

@@ -6,7 +6,7 @@
 
 use pgcapture_actors::postgres::{
     Config, Connection, PgError, Replication,
-    catalog::{self, TablePlan, plan_tables},
+    catalog::{self, TablePlan, pglogical, plan_tables},
 };
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
@@ -150,7 +150,9 @@ impl Sources {
                 added => added?,
             }
         }
-        plan.mirror(&mut connection, source).await?;
+        let mirrored =
+            pglogical::mirror(&mut connection, &source.slot, &source.publication).await?;
+        plan.warn_of_late_tables(source, &mirrored);
         Ok(())
     }
 }

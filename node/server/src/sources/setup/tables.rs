@@ -1,6 +1,6 @@
 //! Preflight checks of the tables that a new source would capture.
 
-use pgcapture_actors::postgres::{Connection, PgError, catalog::pglogical};
+use pgcapture_actors::postgres::catalog::pglogical;
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
     cluster::Source,
@@ -83,14 +83,13 @@ impl SourcePlan {
         self.warn(&source::TABLES_DROPPED, text);
     }
 
-    /// Synchronizes a pglogical slot's replication set with the publication. The agent does not see
-    /// these tables join, so the warning about their earlier rows is given here.
-    pub(in crate::sources) async fn mirror(
+    /// Warns of the tables that joined a pglogical replication set with rows. The agent does not see
+    /// them join, so it cannot warn.
+    pub(in crate::sources) fn warn_of_late_tables(
         &mut self,
-        connection: &mut Connection,
         source: &Source,
-    ) -> Result<(), PgError> {
-        let mirrored = pglogical::mirror(connection, &source.slot, &source.publication).await?;
+        mirrored: &pglogical::Mirrored,
+    ) {
         if !mirrored.incomplete.is_empty() {
             let text = format!(
                 "the stream lacks the earlier rows of {}",
@@ -103,7 +102,6 @@ impl SourcePlan {
             );
             self.warn(&source::PGLOGICAL_LATE, text);
         }
-        Ok(())
     }
 
     fn report_each<T>(&mut self, all: &[T], check: impl Fn(&T) -> Check) {
