@@ -17,7 +17,8 @@ pub(crate) const LONG_TIMEOUT: Duration = Duration::from_mins(5);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Many probes start a process or a database session, so the interval grows with the time already
-/// waited, up to this limit. A wait ends at most a fifth later than its condition.
+/// waited and with the duration of a probe, up to this limit. Otherwise the probes would take the CPU
+/// from the work that they wait for.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(300);
 
 /// Polls `probe` until it returns `Ok`.
@@ -37,12 +38,16 @@ pub async fn until_within<T>(
 ) -> Result<T> {
     let started = Instant::now();
     loop {
+        let probed = Instant::now();
         match probe().await {
             Ok(found) => return Ok(found),
             Err(seen) if started.elapsed() >= limit => {
                 bail!("timed out after {limit:?} waiting for {what}; last seen: {seen}")
             }
-            Err(_) => sleep((started.elapsed() / 5).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX)).await,
+            Err(_) => {
+                let interval = (started.elapsed() / 5).max(probed.elapsed() * 4);
+                sleep(interval.clamp(POLL_INTERVAL, POLL_INTERVAL_MAX)).await;
+            }
         }
     }
 }
