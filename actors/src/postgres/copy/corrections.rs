@@ -4,6 +4,8 @@
 //!   children have been created, and so have inherited it.
 //! - The sequence of an identity column is restored with the column's type. `CREATE TABLE … LIKE`
 //!   creates such a sequence as `bigint`.
+//! - A child table inherits a storage mode or compression method that only its parent has.
+//! - A domain inherits a default that its base domain got later.
 
 use pgcapture_engine::dump::TableName;
 
@@ -11,9 +13,11 @@ use super::{CopyError, Plan};
 use crate::postgres::{Connection, PgError};
 
 /// Each query returns statements, and the tables that they belong to.
-const QUERIES: [&str; 2] = [
+const QUERIES: [&str; 4] = [
     include_str!("inherited_defaults.sql"),
     include_str!("identity_types.sql"),
+    include_str!("inherited_storage.sql"),
+    include_str!("domain_defaults.sql"),
 ];
 
 impl Plan {
@@ -22,7 +26,7 @@ impl Plan {
     pub async fn corrections(&self, source: &mut Connection) -> Result<String, CopyError> {
         let statements = read(self, source).await;
         statements.map_err(CopyError::on_source(
-            "read inherited defaults and identity sequences",
+            "read the definitions that pg_dump does not keep",
         ))
     }
 }

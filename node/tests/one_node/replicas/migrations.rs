@@ -11,11 +11,14 @@ const MIGRATIONS: &str = include_str!("migrations.sql");
 
 const INHERITS: &str = include_str!("inherits.sql");
 
-/// Has an identity sequence of another type than its column, a trigger that fires on replicas, and an
+/// Has definitions that `pg_dump` does not restore exactly, a trigger that fires on replicas, and an
 /// event trigger whose name sorts before ours.
 const SCHEMA: &str = "CREATE ROLE leaver; CREATE ROLE heir; CREATE TABLE done (id int PRIMARY KEY); \
      CREATE TABLE int_identity (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY); \
      CREATE TABLE like_identity (LIKE int_identity INCLUDING ALL); \
+     CREATE DOMAIN base_domain int; CREATE DOMAIN nested_domain base_domain; ALTER DOMAIN base_domain SET DEFAULT 5; \
+     CREATE TABLE packed (id int PRIMARY KEY, x text); CREATE TABLE packed_child (PRIMARY KEY (id)) INHERITS (packed); \
+     ALTER TABLE ONLY packed ALTER x SET STORAGE MAIN, ALTER x SET COMPRESSION pglz; \
      CREATE TABLE audited (id int PRIMARY KEY); CREATE TABLE audit (id serial PRIMARY KEY); \
      CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql \
       AS 'BEGIN INSERT INTO public.audit DEFAULT VALUES; RETURN NULL; END'; \
