@@ -387,7 +387,7 @@ impl Collector {
             &self.options.settings.former_rules,
             mem::replace(&mut self.rules_time, time),
         );
-        if former.at(time).len() != former.at(before).len() {
+        if time != before && former.at(time).len() != former.at(before).len() {
             self.tables.forget_mappings();
             scan.mapping = None;
         }

@@ -228,3 +228,24 @@ async fn an_intermediate_name_without_a_rule_halts_the_sink() -> Result<()> {
     it.until_files("out/public/u", &["id", "mail"], "SELECT 1, NULL")
         .await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pending_rename_of_a_column_needs_a_successor_of_the_removed_mask() -> Result<()> {
+    let it =
+        SinkFixture::start("CREATE TABLE t (id bigint PRIMARY KEY, email text, note text)").await?;
+    let add =
+        format!("sink add out --to $LAKE/out {JSON} --mask public.t.email=null\nsink pause out");
+    it.node.run(&add).await?;
+    it.server
+        .sql("ALTER TABLE t RENAME email TO mail; INSERT INTO t VALUES (1, 'private')")
+        .await?;
+    it.node
+        .run("sink set out mask=public.t.note=null\nsink resume out")
+        .await?;
+    it.until_error("out", "halted", "PGC-K13").await?;
+    let correct = "sink show out # no rule replaces the removed rule public.t.email=null
+                   sink set out mask=public.t.mail=null";
+    it.node.run(correct).await?;
+    it.until_files("out/public/t", &["id", "mail"], "SELECT 1, NULL")
+        .await
+}

@@ -102,12 +102,13 @@ pub(super) fn check_statement(
 }
 
 /// Fails unless each former rule has a successor under the new name, which may be only the first of
-/// several. `is_kept` gets a former rule, and rules that may contain its successor.
+/// several. `is_replaced(rule, others)` returns whether `others` protect under the new name what the
+/// former `rule` protected under the old one.
 fn check_former_rules(
     current: &Rules,
     former: &[FormerRule],
     new_name: &str,
-    is_kept: impl Fn(&Rules, &Rules) -> bool,
+    is_replaced: impl Fn(&Rules, &Rules) -> bool,
 ) -> Result<(), SinkError> {
     let all = || {
         [current]
@@ -116,7 +117,7 @@ fn check_former_rules(
     };
     let Some(lost) = former
         .iter()
-        .find(|it| !all().any(|other| is_kept(&it.rule, other)))
+        .find(|it| !all().any(|other| is_replaced(&it.rule, other)))
     else {
         return Ok(());
     };

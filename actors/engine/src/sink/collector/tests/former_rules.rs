@@ -126,3 +126,21 @@ fn later_removals_keep_earlier_rules_and_their_times_up_to_the_limit() {
         ["*.users.name='-'"]
     );
 }
+
+#[test]
+fn a_pending_rename_of_a_schema_needs_a_successor_of_the_removed_rule() {
+    for (successor, halts) in [("shop.t.name=null", false), ("shop.t.bio=null", true)] {
+        let mut stored = options(&[("mask", "app.t.name=null")]);
+        remove_rules(&mut stored, "people", &[("id", INT8)]);
+        let mut session = session(&stored);
+        session.collector.options.settings.rules =
+            Rules::parse(&options(&[("mask", successor)])).unwrap();
+        session.push(CaptureMessage {
+            commit_time: PgTime::from_unix_micros(REMOVED_AT).0.cast_unsigned(),
+            ..statements::recorded("ALTER SCHEMA app RENAME TO shop", Vec::new())
+        });
+        let error = session.collector.take(Duration::MAX).err();
+        let is_unreplaced = error.map(|it| it.message.contains("no rule replaces"));
+        assert_eq!(is_unreplaced, halts.then_some(true), "{successor}");
+    }
+}

@@ -77,7 +77,7 @@ fn truncating_the_recorded_statements_writes_nothing() {
 }
 
 /// A row of `pgcapture.ddl_logs`.
-fn recorded(query: &str, schemas: Vec<TableSchema>) -> CaptureMessage {
+pub(super) fn recorded(query: &str, schemas: Vec<TableSchema>) -> CaptureMessage {
     let mut message = change("", &format!("query={}", query.replace(' ', "\t")));
     let row = message.change.as_mut().unwrap();
     (row.schema, row.table) = (OWN_SCHEMA.to_owned(), "ddl_logs".to_owned());
