@@ -4,8 +4,9 @@
 
 install_console_tools() {
     local directory=$target/quickstart/nodejs
-    if ! command -v chromium >/dev/null && has_apt; then
-        (apt_install chromium fonts-dejavu-core) || say "Chromium is unavailable: skipping the tests that need it"
+    if ! command -v chromium-headless-shell >/dev/null && has_apt; then
+        (apt_install chromium-headless-shell fonts-dejavu-core) ||
+            say "Chromium's headless shell is unavailable: the console tests use chromium, or are skipped"
     fi
     # ESLint needs a newer Node.js than Debian has.
     if ! command -v npm >/dev/null || [[ $(node --version) < v20.19 ]]; then

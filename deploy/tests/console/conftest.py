@@ -1,5 +1,6 @@
 """All tests share one cluster and one browser. Each test leaves the cluster healthy."""
 
+import shutil
 from collections.abc import Iterator
 
 import pytest
@@ -22,7 +23,8 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installat
 @pytest.fixture(scope="session")
 def browser() -> Iterator[Browser]:
     expect.set_options(timeout=WAIT_SECONDS * 1000)
-    chromium = tool("chromium")
+    # The shell has the same engine, and opens a page in less than half the time.
+    chromium = shutil.which("chromium-headless-shell") or tool("chromium")
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=chromium, args=FLAGS)
 

@@ -181,8 +181,9 @@ class Source(Database):
         stop = threading.Event()
 
         def insert() -> None:
-            while not stop.wait(0.2):
-                self.insert(size=size)
+            with psycopg.connect(self.url, autocommit=True) as connection:
+                while not stop.wait(0.2):
+                    connection.execute("INSERT INTO orders (note) VALUES (repeat('x', %s))", (size,))
 
         thread = threading.Thread(target=insert)
         thread.start()
