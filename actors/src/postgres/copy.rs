@@ -4,7 +4,7 @@
 //! finds its position. `tables` lists the tables to copy. `programs` and `archive` dump the schema.
 //! `guarded` keeps the owners' code from running as the replica's role while the schema is restored,
 //! and `superuser_code` finds the objects for which that is impossible. `column_order` keeps the order
-//! of inherited columns.
+//! of inherited columns, and `key_order` that of indexes and foreign keys.
 //! `target` manages the replica, its lock and the marker of an unfinished copy. `rows` copies the
 //! rows. `whole` adds the steps for copying the whole schema, and `resume` continues an interrupted
 //! copy. [`crate::copy`] runs these steps. `trial` restores only the schema, and rolls it back.
@@ -16,6 +16,7 @@ mod column_order;
 mod corrections;
 mod error;
 mod guarded;
+mod key_order;
 mod locale;
 mod preflight;
 mod programs;

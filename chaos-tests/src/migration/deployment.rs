@@ -211,9 +211,7 @@ impl Deployment {
                 // Seed the control from the new database. It equals the old one, plus details that
                 // only the newer version records.
                 let control = Dump::take(&self.new.control, &self.new.captured, DATABASE).await?;
-                let control = control
-                    .with_index_order(&self.new.captured, DATABASE)
-                    .await?;
+                let control = control.with_key_order(&self.new.captured, DATABASE).await?;
                 control.restore(&self.new.control, DATABASE).await?;
                 self.new.copy_lost_details().await?;
                 (self.captured, self.control) = self.new.connect().await?;

@@ -26,6 +26,11 @@ const INDEX_HEADINGS: &str = "SELECT format('Name: %s; Schema: %s;', \
      JOIN pg_namespace n ON n.oid = t.relnamespace LEFT JOIN pg_constraint ON conindid = i.oid AND contype <> 'f' \
      ORDER BY i.oid";
 
+/// The same for foreign keys, in the order in which their triggers fire.
+const FOREIGN_KEY_HEADINGS: &str = "SELECT format('Name: %s %s; Type: FK CONSTRAINT; Schema: %s;', relname, conname, nspname) \
+     FROM pg_constraint c JOIN pg_class t ON t.oid = conrelid JOIN pg_namespace n ON n.oid = relnamespace \
+     WHERE contype = 'f' ORDER BY (SELECT min(tgname::text) FROM pg_trigger WHERE tgconstraint = c.oid)";
+
 /// A plain-text dump without pgcapture's own objects.
 #[derive(Debug)]
 pub(super) struct Dump(String);
@@ -60,10 +65,19 @@ impl Dump {
         Self(without_psql_commands.collect::<Vec<_>>().join("\n"))
     }
 
-    /// Sorts the indexes by their age in a database, because a foreign key uses the oldest that fits.
-    pub(super) async fn with_index_order(self, server: &Server, database: &str) -> Result<Self> {
-        let headings = server.session(database).await?.sql(INDEX_HEADINGS).await?;
-        let headings: Vec<_> = headings.into_iter().flatten().flatten().collect();
+    /// Gives the indexes and foreign keys the order that they have in a database. It decides which index
+    /// a foreign key uses, and which foreign key acts first.
+    pub(super) async fn with_key_order(mut self, server: &Server, database: &str) -> Result<Self> {
+        let session = server.session(database).await?;
+        for query in [INDEX_HEADINGS, FOREIGN_KEY_HEADINGS] {
+            let headings = session.sql(query).await?.into_iter().flatten().flatten();
+            self = self.sorted(&Vec::from_iter(headings));
+        }
+        Ok(self)
+    }
+
+    /// Moves the entries with these headings to the place of the first one, in this order.
+    fn sorted(&self, headings: &[String]) -> Self {
         let rank = |entry: &str| headings.iter().position(|it| entry.starts_with(it));
         let (mut entries, mut rest) = (Vec::new(), Vec::new());
         for entry in self.0.split(ENTRY_START) {
@@ -74,7 +88,7 @@ impl Dump {
         }
         rest.sort_by_cached_key(|entry| rank(entry).unwrap_or(usize::MAX));
         entries.extend(rest);
-        Ok(Self(entries.join(ENTRY_START)))
+        Self(entries.join(ENTRY_START))
     }
 
     /// Restores the dump into an empty database.

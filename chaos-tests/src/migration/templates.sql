@@ -185,7 +185,7 @@ ALTER TABLE {table} ADD CONSTRAINT c{new} CHECK ({column} > {1|5|20}) NOT VALID
 
 -- kind: unique 2
 -- from: columns WHERE class = 'n'
--- Not deferrable: whether ON CONFLICT then fails depends on the order of the indexes' OIDs, which a restore changes.
+-- Not deferrable: whether ON CONFLICT then fails depends on the order of the indexes' OIDs.
 ALTER TABLE {table} ADD CONSTRAINT u{new} UNIQUE (id, {column})
 
 -- kind: foreign-key 5

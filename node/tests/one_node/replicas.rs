@@ -2,7 +2,7 @@
 //! to the node.
 
 mod bad_input;
-mod equal_indexes;
+mod key_order;
 mod local_differences;
 mod messages;
 mod migrations;

@@ -11,7 +11,7 @@ mod column_order;
 
 mod guarded;
 
-mod index_order;
+mod key_order;
 
 mod literals;
 
@@ -25,7 +25,7 @@ pub use self::{
     },
     column_order::{ColumnTemplate, ColumnTemplates, with_column_order},
     guarded::{EntryKey, GuardedEntries, GuardedEntry, Step, steps},
-    index_order::{IndexEntry, with_index_order},
+    key_order::{KeyOrder, OrderedEntry, PrimaryKeyReference},
     literals::standard_statements,
     pieces::{PIECE_BYTES, Piece, TableSize, cut},
     progress::{CopyProgress, CopyStep, TableCopy},

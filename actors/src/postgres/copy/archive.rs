@@ -3,16 +3,16 @@
 use std::io::Write as _;
 
 use pgcapture_engine::apply::initial_copy::{
-    ColumnTemplates, GuardedEntries, IndexEntry, choose, choose_all, standard_statements,
-    with_column_order, with_index_order, without_tablespaces,
+    ColumnTemplates, GuardedEntries, KeyOrder, choose, choose_all, standard_statements,
+    with_column_order, without_tablespaces,
 };
 use tempfile::{NamedTempFile, TempPath};
 
 use super::{
-    CopyError, Plan, Section,
+    CopyError, Plan, Section, key_order,
     programs::{Programs, run},
 };
-use crate::postgres::{Config, Connection, PgError, dump::LOCK_TIMEOUT};
+use crate::postgres::{Config, Connection, dump::LOCK_TIMEOUT};
 
 /// Options that omit the parts restored only with the whole schema. Privileges and owners refer to
 /// roles of another server.
@@ -29,6 +29,7 @@ pub struct Archive {
     programs: Programs,
     file: TempPath,
     list: TempPath,
+    key_order: KeyOrder,
     is_whole: bool,
     missing_tablespaces: Vec<String>,
 }
@@ -87,10 +88,10 @@ impl Archive {
             true => choose_all(&list, plan.has_extension_comments),
             false => choose(&list, &plan.needed),
         };
-        let indexes = index_order(source).await;
-        let indexes = indexes.map_err(CopyError::on_source("list the indexes"))?;
+        let key_order = key_order::read(source).await;
+        let key_order = key_order.map_err(CopyError::on_source("list the indexes and keys"))?;
         let mut list = temporary()?;
-        let written = list.write_all(with_index_order(&chosen, &indexes).as_bytes());
+        let written = list.write_all(key_order.sorted(&chosen).as_bytes());
         written.map_err(|source| CopyError::Io {
             action: "write the list of objects to restore".to_owned(),
             source,
@@ -100,6 +101,7 @@ impl Archive {
             programs,
             file,
             list,
+            key_order,
             is_whole: plan.is_whole,
             missing_tablespaces: plan.missing_tablespaces.clone(),
         })
@@ -124,21 +126,13 @@ impl Archive {
         }
         command.arg("--use-list").arg(&self.list);
         command.arg("--file=-").arg(&self.file);
-        let script = run("pg_restore", command).await?;
+        let mut script = run("pg_restore", command).await?;
+        if name == "post-data" {
+            script = self.key_order.with_references(script);
+        }
         let script = without_tablespaces(&standard_statements(&script), &self.missing_tablespaces);
         Ok(Section::of(with_column_order(script, templates), guarded))
     }
-}
-
-async fn index_order(source: &mut Connection) -> Result<Vec<IndexEntry>, PgError> {
-    let rows = source.query(include_str!("index_order.sql"), &[]).await?;
-    let entries = rows.iter().map(|row| {
-        Ok(IndexEntry {
-            table_oid: row.get("table_oid")?,
-            object: (row.get("catalog_oid")?, row.get("object_oid")?),
-        })
-    });
-    entries.collect()
 }
 
 fn temporary() -> Result<NamedTempFile, CopyError> {

@@ -1,5 +1,6 @@
 -- The archive entries of all indexes, in the order in which they must be created: oldest first, except that an index
--- which a foreign key uses precedes the other indexes that it could use.
+-- which a foreign key uses precedes the other indexes that it could use. The keys of primary_key_references.sql need no
+-- such exception.
 WITH indexes AS (
     SELECT
         i.indrelid,
@@ -9,7 +10,11 @@ WITH indexes AS (
             SELECT a.attnum FROM unnest((i.indkey::int2[])[0:i.indnkeyatts - 1]) AS a (attnum)
             ORDER BY a.attnum
         ) AS attnums,
-        i.indexrelid IN (SELECT f.conindid FROM pg_constraint AS f WHERE f.contype = 'f') AS is_referenced
+        i.indexrelid IN (
+            SELECT f.conindid FROM pg_constraint AS f
+            LEFT JOIN pg_constraint AS p ON f.conindid = p.conindid AND f.confkey = p.conkey AND p.contype = 'p'
+            WHERE f.contype = 'f' AND p.oid IS NULL
+        ) AS is_referenced
     FROM pg_index AS i
     -- pg_dump can postpone a function with a BEGIN ATOMIC body, so an index that calls one must stay where it is.
     WHERE NOT EXISTS (
@@ -20,7 +25,7 @@ WITH indexes AS (
 )
 
 SELECT
-    i.indrelid AS table_oid,
+    i.indrelid AS group_id,
     coalesce(c.tableoid, 'pg_class'::regclass::oid) AS catalog_oid,
     coalesce(c.oid, i.indexrelid) AS object_oid
 FROM indexes AS i
