@@ -13,12 +13,13 @@ use super::{CopyError, Plan};
 use crate::postgres::{Connection, PgError};
 
 /// Each query returns statements, and the tables that they belong to.
-const QUERIES: [&str; 4] = [
+const QUERIES: [&str; 3] = [
     include_str!("inherited_defaults.sql"),
     include_str!("identity_types.sql"),
     include_str!("inherited_storage.sql"),
-    include_str!("domain_defaults.sql"),
 ];
+
+const DOMAIN_DEFAULTS: &str = include_str!("domain_defaults.sql");
 
 impl Plan {
     /// Returns the statements to append to the script that creates the tables. `source` must have
@@ -47,6 +48,12 @@ async fn read(plan: &Plan, source: &mut Connection) -> Result<String, PgError> {
             {
                 statements.push(format!("\n; {}", row.get::<String>("correction")?));
             }
+        }
+    }
+    for row in source.query(DOMAIN_DEFAULTS, &[]).await? {
+        let domain = (row.get("tableoid")?, row.get("oid")?);
+        if plan.is_whole || plan.needed.objects.contains(&domain) {
+            statements.push(format!("\n; {}", row.get::<String>("correction")?));
         }
     }
     Ok(statements.concat())

@@ -1,7 +1,7 @@
--- The domains over a domain that have no default. They belong to no table, so only the whole schema includes them.
+-- The domains over a domain that have no default.
 SELECT
-    n.nspname,
-    t.typname AS relname,
+    t.tableoid,
+    t.oid,
     format('ALTER DOMAIN %I.%I DROP DEFAULT', n.nspname, t.typname) AS correction
 FROM pg_type AS t
 INNER JOIN pg_type AS b ON t.typbasetype = b.oid AND b.typtype = 'd'

@@ -39,3 +39,14 @@ async fn a_replica_keeps_the_order_of_indexes_and_foreign_keys_on_each_major() -
     pair.replica.sql("DELETE FROM users").await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_referenced_partition_does_not_take_the_name_of_a_later_key() -> Result<()> {
+    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id); \
+         CREATE TABLE c (id int PRIMARY KEY, x int CONSTRAINT z REFERENCES p); \
+         ALTER TABLE c ADD FOREIGN KEY (x) REFERENCES done; CREATE TABLE p1 PARTITION OF p DEFAULT";
+    let pair = Pair::of(schema, "").await?;
+    pair.follow("--whole-schema").await?;
+    assert_eq!(pair.schema_differences().await?, [""; 0]);
+    Ok(())
+}

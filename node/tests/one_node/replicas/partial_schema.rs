@@ -296,3 +296,14 @@ async fn a_definition_that_stores_the_current_time_halts_the_replica_on_each_maj
         .await?;
     pair.until("halted", "public.v: relation").await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copied_domain_does_not_inherit_a_later_default() -> Result<()> {
+    let schema = "CREATE DOMAIN base int; CREATE DOMAIN used base; CREATE DOMAIN unused base; \
+         ALTER DOMAIN base SET DEFAULT 5; CREATE TABLE t (id int PRIMARY KEY, n used)";
+    let pair = Pair::of(schema, "").await?;
+    pair.follow("").await?;
+    let insert = "INSERT INTO t (id) VALUES (1) RETURNING n IS NULL";
+    assert_eq!(pair.replica.value(insert).await?, "t");
+    Ok(())
+}
