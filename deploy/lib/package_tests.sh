@@ -70,10 +70,12 @@ package_quietly() {
 }
 
 test_debian_package() {
-    local deb machine=$scratch/debian unit=/lib/systemd/system/pgcapture.service
+    local deb exempt=() machine=$scratch/debian unit=/lib/systemd/system/pgcapture.service
     DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1 package_quietly --format deb
     deb=$(echo "$scratch"/pgcapture_*.deb)
-    lintian --fail-on error,warning --allow-root "$deb"
+    # Only debug builds have a fixed address (node/build.rs).
+    if [[ $profile == debug ]]; then exempt=(--suppress-tags hardening-no-pie); fi
+    lintian --fail-on error,warning --allow-root "${exempt[@]}" "$deb"
 
     dpkg-deb --extract "$deb" "$scratch/files"
     [[ -e $scratch/files$unit ]] || unit=/usr$unit
