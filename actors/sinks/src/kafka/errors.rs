@@ -76,6 +76,10 @@ pub(super) fn from_connection(code: Code, reason: &str) -> SinkError {
         let advice = "the broker needs a client certificate that it trusts: set the options tls_cert and tls_key";
         return SinkError::new(&sink::DENIED, format!("{reason}; {advice}"));
     }
+    // librdkafka also reports a timeout or a lost connection at this step as an authentication failure.
+    if reason.contains("mechanism handshake failed: Local: ") {
+        return SinkError::new(&sink::UNAVAILABLE, reason);
+    }
     // How a plaintext listener's close appears depends on its timing.
     let is_closed = [
         "Disconnected",
@@ -118,5 +122,23 @@ pub(super) fn from_creation(error: &KafkaError) -> SinkError {
     match message.contains("ssl") || message.contains("key") {
         true => SinkError::new(&sink::DENIED, message),
         false => SinkError::new(&sink::UNAVAILABLE, message),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_sasl_handshake_is_a_denial_only_if_the_broker_refused_it() {
+        for (cause, expected) in [
+            ("Local: Timed out in queue", "PGC-K05"),
+            ("Local: Broker transport failure", "PGC-K05"),
+            ("Broker: Unsupported SASL mechanism", "PGC-K06"),
+        ] {
+            let reason = format!("SASL PLAIN mechanism handshake failed: {cause}");
+            let error = from_connection(Code::Authentication, &reason);
+            assert_eq!(error.code.code, expected, "{cause}");
+        }
     }
 }
