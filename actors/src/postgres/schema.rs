@@ -4,6 +4,8 @@
 //! The whole schema is everything that `pg_dump` writes, except publications, subscriptions, large
 //! objects, extension versions and pgcapture's own objects.
 
+mod foreign_keys;
+
 use pgcapture_engine::{
     apply::schema::{self, Difference, Entry, Key, Schema},
     dump::TableName,
@@ -55,7 +57,7 @@ pub enum Scope<'a> {
     Tables(&'a [TableName]),
 }
 
-/// Reads a schema in one snapshot. Inside a transaction, it changes `search_path`,
+/// Reads a schema. Inside a transaction, it changes `search_path`,
 /// `quote_all_identifiers`, `lock_timeout` and the output formats until that transaction ends.
 ///
 /// # Errors
@@ -90,6 +92,12 @@ pub async fn read(connection: &mut Connection, scope: Scope<'_>) -> Result<Schem
             boundary: row.get("boundary")?,
         };
         schema.add(key, entry);
+    }
+    if matches!(scope, Scope::Whole) {
+        let sql = format!("{SETTINGS};\n{}", foreign_keys::QUERY);
+        for row in connection.simple_query(&sql).await? {
+            schema.add_key_trigger(foreign_keys::trigger(&row)?);
+        }
     }
     Ok(schema)
 }

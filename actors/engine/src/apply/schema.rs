@@ -5,6 +5,8 @@
 //! expression therefore carries probe SQL. The caller uses it to have one server parse and print
 //! both expressions before reporting the [`Difference`].
 
+pub mod foreign_keys;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
@@ -16,7 +18,7 @@ use crate::{dump::TableName, tables::coverage::sql_name};
 const NAMED_MAX: usize = 20;
 
 /// Aspects whose values appear in messages. Other definitions can be long or contain secrets.
-const PRINTABLE_ASPECTS: [&str; 7] = [
+const PRINTABLE_ASPECTS: [&str; 10] = [
     "owner",
     "grants",
     "MAINTAIN grants",
@@ -24,7 +26,14 @@ const PRINTABLE_ASPECTS: [&str; 7] = [
     "replica identity",
     "row security",
     "firing mode",
+    REFERENCED_INDEX,
+    INTERNAL_TRIGGERS,
+    KEY_ORDER,
 ];
+
+const REFERENCED_INDEX: &str = "referenced index";
+const INTERNAL_TRIGGERS: &str = "internal triggers";
+const KEY_ORDER: &str = "foreign key order";
 
 /// Identifies a fact about a schema.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,6 +66,7 @@ pub struct Schema {
     major: u32,
     tablespaces: BTreeSet<String>,
     entries: BTreeMap<Key, Entry>,
+    key_triggers: Vec<foreign_keys::Trigger>,
 }
 
 impl Schema {
@@ -68,6 +78,7 @@ impl Schema {
             major,
             tablespaces: tablespaces.iter().map(|name| unquoted(name)).collect(),
             entries: BTreeMap::new(),
+            key_triggers: Vec::new(),
         }
     }
 
@@ -85,6 +96,11 @@ impl Schema {
             boundary: entry.boundary,
         };
         self.entries.insert(key, entry);
+    }
+
+    /// Adds the trigger of a foreign key. It fires after the triggers that were added before it.
+    pub fn add_key_trigger(&mut self, trigger: foreign_keys::Trigger) {
+        self.key_triggers.push(trigger);
     }
 
     /// Returns all facts in the order of their keys.
@@ -131,6 +147,13 @@ pub struct Difference {
 }
 
 impl Difference {
+    /// Returns whether the difference is only a warning. Both sides declare the same constraints,
+    /// and the initial copy cannot always avoid it.
+    #[must_use]
+    pub fn is_minor(&self) -> bool {
+        [REFERENCED_INDEX, INTERNAL_TRIGGERS].contains(&self.key.aspect.as_str())
+    }
+
     /// Returns the probes of the source and the replica if both have one, in which case the
     /// difference may only be in formatting.
     #[must_use]
@@ -152,7 +175,16 @@ impl fmt::Display for Difference {
         if PRINTABLE_ASPECTS.contains(&key.aspect.as_str()) {
             let [source, replica] = [&self.source, &self.replica]
                 .map(|entry| entry.as_ref().map_or("the default", |it| &it.definition));
-            return write!(f, ": [{source}] in the source, [{replica}] in the replica");
+            let advice = match key.aspect.as_str() {
+                KEY_ORDER => {
+                    " (drop and add these keys in the source's order, on the source if the table is a partition)"
+                }
+                _ => "",
+            };
+            return write!(
+                f,
+                ": [{source}] in the source, [{replica}] in the replica{advice}"
+            );
         }
         f.write_str(match (&self.source, &self.replica) {
             (Some(_), Some(_)) => " differs",
@@ -162,7 +194,7 @@ impl fmt::Display for Difference {
     }
 }
 
-/// Returns the facts whose text differs.
+/// Returns the facts whose text differs, and the tables whose foreign keys act in another order.
 ///
 /// An object that is missing on one side is reported once, without its parts. A different
 /// tablespace is not reported if the other server lacks that tablespace.
@@ -184,7 +216,25 @@ pub fn differences(source: &Schema, replica: &Schema) -> Vec<Difference> {
             replica: theirs.cloned(),
         })
     });
-    differing.collect()
+    let reordered = foreign_keys::reordered(&source.key_triggers, &replica.key_triggers);
+    differing.chain(reordered.iter().map(key_order)).collect()
+}
+
+fn key_order(reordered: &foreign_keys::Reordered<'_>) -> Difference {
+    let entry = |keys: &[&str]| Entry {
+        definition: unquoted(&keys.join(", ")),
+        ..Entry::default()
+    };
+    Difference {
+        key: Key {
+            kind: "table".to_owned(),
+            identity: unquoted(reordered.table),
+            part: String::new(),
+            aspect: KEY_ORDER.to_owned(),
+        },
+        source: Some(entry(&reordered.source)),
+        replica: Some(entry(&reordered.replica)),
+    }
 }
 
 /// Returns the [`Key::identity`] of a table.

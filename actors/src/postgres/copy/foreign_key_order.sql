@@ -1,8 +1,23 @@
--- The foreign keys, in the order in which their triggers fire.
+-- The foreign keys, in the order in which their triggers fire. Those of a partitioned table fire on its partitions.
 --
 -- Before PostgreSQL 18, a key to a partitioned table gets a constraint with a generated name for each partition. Other
 -- keys of its table that may have such a name come first, while that name is free.
-WITH generated AS (
+WITH RECURSIVE members AS (
+    SELECT c.oid AS declared_oid, c.oid FROM pg_constraint AS c WHERE c.contype = 'f' AND c.conparentid = 0
+    UNION ALL
+    SELECT m.declared_oid, c.oid FROM members AS m INNER JOIN pg_constraint AS c ON m.oid = c.conparentid
+),
+
+first_triggers AS (
+    SELECT m.declared_oid, min(t.tgname::text) AS tgname FROM members AS m
+    INNER JOIN pg_trigger AS t ON m.oid = t.tgconstraint
+    INNER JOIN pg_class AS r ON t.tgrelid = r.oid
+    INNER JOIN pg_proc AS f ON t.tgfoid = f.oid
+    WHERE r.relkind = 'r' AND f.proname !~ '^RI_FKey_check'
+    GROUP BY m.declared_oid
+),
+
+generated AS (
     SELECT
         c.oid,
         c.conrelid,
@@ -28,5 +43,6 @@ SELECT
     c.oid AS object_oid
 FROM pg_constraint AS c
 LEFT JOIN contested AS x ON c.oid = x.oid
+LEFT JOIN first_triggers AS t ON c.oid = t.declared_oid
 WHERE c.contype = 'f'
-ORDER BY x.conname NULLS LAST, (SELECT min(t.tgname::text) FROM pg_trigger AS t WHERE t.tgconstraint = c.oid), c.oid
+ORDER BY x.conname NULLS LAST, t.tgname, c.oid

@@ -315,6 +315,12 @@ facts (kind, identity, part, aspect, definition, probe, boundary) AS MATERIALIZE
         ('tablespace', (SELECT quote_ident(spcname) FROM pg_tablespace WHERE oid = reltablespace))) v (aspect, definition)
     UNION ALL SELECT kind, identity, part, 'firing mode', CASE tgenabled WHEN 'D' THEN 'disabled' WHEN 'R' THEN 'replica'
         WHEN 'A' THEN 'always' END, NULL, NULL FROM triggers
+    UNION ALL SELECT kind, identity, part, 'referenced index', conindid::regclass::text, NULL, NULL
+        FROM constraints WHERE contype = 'f'
+    -- The triggers of foreign keys and deferrable keys, which DISABLE TRIGGER ALL includes.
+    UNION ALL SELECT DISTINCT kind, identity, '', 'internal triggers', 'disabled', NULL, NULL::int
+        FROM relations r JOIN pg_trigger ON tgrelid = r.oid JOIN pg_constraint k ON k.oid = tgconstraint
+        WHERE relkind = 'r' AND contype <> 't' AND tgenabled IN ('D', 'R')
     -- Since 16 an ICU locale is stored as a language tag.
     UNION ALL SELECT kind, identity, '', 'locale',
         coalesce(j ->> 'colllocale', j ->> 'colliculocale', j ->> 'collcollate'), NULL, 16

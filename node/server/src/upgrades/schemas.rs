@@ -61,8 +61,9 @@ impl Run {
             }
             // `plan` reported that security labels are not copied, and `--partial` accepted that.
             let is_partial = sides.pair.upgrade.is_partial;
-            let is_accepted =
-                |it: &Difference| is_partial && it.key.aspect.starts_with("security label");
+            let is_accepted = |it: &Difference| {
+                it.is_minor() || is_partial && it.key.aspect.starts_with("security label")
+            };
             let text = format!("the schemas differ: {}", summary(&differences));
             if !options.accepts_differences && !differences.iter().all(is_accepted) {
                 return Err(failure(&SCHEMA_DIFFERS, text));

@@ -50,3 +50,16 @@ async fn a_referenced_partition_does_not_take_the_name_of_a_later_key() -> Resul
     assert_eq!(pair.schema_differences().await?, [""; 0]);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_later_partition_keeps_the_order_of_its_keys() -> Result<()> {
+    let schema = "CREATE TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id); CREATE TABLE p1 (id int PRIMARY KEY); \
+         CREATE TABLE c (id int PRIMARY KEY, editor int REFERENCES p, owner int REFERENCES p1 ON DELETE CASCADE); \
+         ALTER TABLE p ATTACH PARTITION p1 DEFAULT; INSERT INTO p VALUES (1); INSERT INTO c VALUES (1, 1, 1)";
+    let pair = Pair::of(schema, "").await?;
+    pair.follow("--whole-schema").await?;
+    pair.harness.node.run("replica verify r1").await?;
+    // This fails unless the cascade precedes the check of the editor.
+    pair.replica.sql("DELETE FROM p").await?;
+    Ok(())
+}

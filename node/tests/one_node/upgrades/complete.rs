@@ -200,6 +200,45 @@ async fn a_switchover_reports_schema_differences_up_to_the_fence() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_switchover_reports_foreign_keys_that_would_act_differently() -> Result<()> {
+    let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
+    let schema = "CREATE TABLE users (id int PRIMARY KEY) PARTITION BY HASH (id); \
+         CREATE TABLE users_1 PARTITION OF users FOR VALUES WITH (MODULUS 1, REMAINDER 0); \
+         CREATE TABLE posts (id int PRIMARY KEY, owner int CONSTRAINT owner REFERENCES users ON DELETE CASCADE, \
+          editor int CONSTRAINT editor REFERENCES users); INSERT INTO users VALUES (1); INSERT INTO posts VALUES (1, 1, 1); \
+         CREATE TABLE loose (id int PRIMARY KEY REFERENCES loose); ALTER TABLE loose DISABLE TRIGGER ALL; \
+         CREATE TABLE t (id int PRIMARY KEY, n int); CREATE UNIQUE INDEX a ON t (n); CREATE UNIQUE INDEX b ON t (n)";
+    harness.captures(schema, "").await?;
+    harness.node.run("upgrade start shop --to $NEW").await?;
+    harness.server.sql("REINDEX INDEX CONCURRENTLY a").await?;
+    harness
+        .server
+        .sql("ALTER TABLE t ADD FOREIGN KEY (id) REFERENCES t (n)")
+        .await?;
+    let add_again = async |key: &str, action: &str| {
+        let sql = format!(
+            "BEGIN READ WRITE; ALTER TABLE posts DROP CONSTRAINT {key}, \
+             ADD CONSTRAINT {key} FOREIGN KEY ({key}) REFERENCES users {action}; COMMIT"
+        );
+        new.sql(&sql).await
+    };
+    add_again("owner", "ON DELETE CASCADE").await?;
+    let rejected = format!(
+        "upgrade cutover shop {LONG_DOWNTIME} # 1: PGC-U14 … foreign key order of table public.users_1: \
+         [owner on public.posts, editor on public.posts] in the source"
+    );
+    harness.node.run(&rejected).await?;
+    add_again("editor", "").await?;
+    let warned = format!(
+        "upgrade cutover shop {LONG_DOWNTIME} # cutover, done … internal triggers of table public.loose: [disabled] \
+         … referenced index of constraint t_id_fkey of table public.t: [public.b] in the source, [public.a]"
+    );
+    harness.node.run(&warned).await?;
+    new.sql("DELETE FROM users").await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_plan_lists_the_privileges_that_a_switchover_needs() -> Result<()> {
     // PostgreSQL 15 is the first version in which non-superusers may set
     // `session_replication_role`.

@@ -68,11 +68,14 @@ impl KeyOrder {
             let Some((before, rest)) = script.split_once(&start) else {
                 continue;
             };
-            let (definition, after) = rest.split_at(rest.find('\n').unwrap_or(rest.len()));
+            let definition = rest.split_once(";\n").map_or(rest, |(it, _)| it);
             let columns = Vec::from_iter(reference.key_columns.iter().map(|it| quote_ident(it)));
             // Only this list directly follows a quoted name.
-            let definition = definition.replacen(&format!("\"({})", columns.join(", ")), "\"", 1);
-            script = [before, &start, &definition, after].concat();
+            let list = format!("\"({})", columns.join(", "));
+            if let Some(offset) = definition.find(&list) {
+                let at = before.len() + start.len() + offset;
+                script.replace_range(at..at + list.len(), "\"");
+            }
         }
         script
     }
@@ -114,7 +117,7 @@ mod tests {
         let add = |table: &str, columns: &str| {
             format!(
                 "ALTER TABLE ONLY \"public\".\"{table}\"\n    ADD CONSTRAINT \"r\" FOREIGN KEY (\"id\") \
-                 REFERENCES \"public\".\"t\"{columns} ON DELETE SET NULL (\"id\");\n"
+                 REFERENCES \"public\".\"two\nlines\"{columns} ON DELETE SET NULL (\"id\");\n"
             )
         };
         let order = KeyOrder {

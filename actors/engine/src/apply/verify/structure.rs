@@ -45,7 +45,10 @@ impl SchemaDifference {
                 !compared.contains(&key.identity) || is_of_table || key.aspect == "options"
             });
             Self {
-                is_allowed: kind == Difference::Extra || key.aspect == "column order" || is_layout,
+                is_allowed: kind == Difference::Extra
+                    || key.aspect == "column order"
+                    || is_layout
+                    || difference.is_minor(),
                 kind,
                 text: difference.to_string(),
             }
@@ -135,6 +138,11 @@ mod tests {
         for (fact, of_tables, of_whole) in [
             (("t", "column own", "", false, true), true, true),
             (("t", "", "column order", true, true), true, true),
+            (
+                ("t", "constraint k", "referenced index", true, true),
+                true,
+                true,
+            ),
             (("t", "", "", true, false), false, false),
             (("t", "index i", "", true, false), false, false),
             (("t", "column c", "", true, true), false, false),
