@@ -42,8 +42,8 @@ const ACYCLIC_DIRS: [&str; 13] = [
     "node/src/",
 ];
 
-/// The only crate that opts out of the workspace lints, which forbid `unsafe`.
-const UNSAFE: &str = "node/heap/Cargo.toml";
+/// The only crates that opt out of the workspace lints, which forbid `unsafe`.
+const UNSAFE: [&str; 2] = ["actors/kafka-flush/Cargo.toml", "node/heap/Cargo.toml"];
 
 /// Dependency rule for a crate: the workspace crates that it may use and the third-party crates
 /// that it must not use.
@@ -54,7 +54,7 @@ struct DependencyRule {
     forbidden: &'static str,
 }
 
-const DEPENDENCY_RULES: [DependencyRule; 22] = [
+const DEPENDENCY_RULES: [DependencyRule; 23] = [
     DependencyRule {
         manifest: "proto/Cargo.toml",
         allowed: &[],
@@ -79,7 +79,12 @@ const DEPENDENCY_RULES: [DependencyRule; 22] = [
     // The sinks reach the node through traits, so that they compile in parallel with the actors.
     DependencyRule {
         manifest: "actors/sinks/Cargo.toml",
-        allowed: &["pgcapture-engine", "pgcapture-proto", "pgcapture-values"],
+        allowed: &[
+            "pgcapture-engine",
+            "pgcapture-kafka-flush",
+            "pgcapture-proto",
+            "pgcapture-values",
+        ],
         forbidden: "actix axum clap openraft pulsar redb tokio-postgres tonic",
     },
     DependencyRule {
@@ -186,7 +191,12 @@ const DEPENDENCY_RULES: [DependencyRule; 22] = [
         forbidden: "",
     },
     DependencyRule {
-        manifest: UNSAFE,
+        manifest: "actors/kafka-flush/Cargo.toml",
+        allowed: &[],
+        forbidden: "",
+    },
+    DependencyRule {
+        manifest: "node/heap/Cargo.toml",
         allowed: &[],
         forbidden: "",
     },
@@ -224,7 +234,7 @@ const DEPENDENCY_RULES: [DependencyRule; 22] = [
 ];
 
 /// Package names of the workspace's crates.
-const WORKSPACE_CRATES: [&str; 20] = [
+const WORKSPACE_CRATES: [&str; 21] = [
     "pgcapture",
     "pgcapture-actors",
     "pgcapture-api",
@@ -237,6 +247,7 @@ const WORKSPACE_CRATES: [&str; 20] = [
     "pgcapture-devtools",
     "pgcapture-engine",
     "pgcapture-heap",
+    "pgcapture-kafka-flush",
     "pgcapture-node",
     "pgcapture-proto",
     "pgcapture-server",
@@ -449,7 +460,7 @@ fn every_member_has_a_dependency_rule_and_inherits_workspace_versions_and_lints(
                 breaks.push(format!("{path}: {name} names a version of its own"));
             }
         }
-        if path != UNSAFE && !manifest.contains("\n[lints]\nworkspace = true") {
+        if !UNSAFE.contains(&path.as_str()) && !manifest.contains("\n[lints]\nworkspace = true") {
             breaks.push(format!("{path} does not take the workspace's lints"));
         }
     }

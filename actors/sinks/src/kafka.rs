@@ -18,6 +18,7 @@ mod errors;
 mod names;
 mod position;
 mod producer;
+mod queue;
 mod reader;
 mod records;
 mod repair;

@@ -18,18 +18,13 @@ use super::{
     cluster::Topic,
     config::Config,
     errors::{self, PURGED, SEQUENCE_GAP},
+    queue::{BATCH_BYTES, QUEUE_BYTES, Queue},
     records::{Record, VERSION_HEADER},
 };
 
-/// The most bytes that librdkafka combines into one record batch.
-const BATCH_BYTES: usize = 1_000_000;
-
-/// The most bytes that wait for the brokers, unless one record is larger.
-const QUEUE_BYTES: usize = 3 << 20;
-
-/// With several partitions the queue is full before any record batch is, and then waits this long.
-/// A lower value costs CPU time, because librdkafka spins while an older record waits for a response.
-const LINGER_MS: &str = "4";
+/// librdkafka busy-loops while a record's linger has expired and an earlier request blocks its partition.
+/// This value exceeds the usual wait in a full queue. A commit flushes, so it does not wait this long.
+const LINGER_MS: &str = "200";
 
 /// rdkafka's own flush and commit wait in steps of 100 ms.
 const POLL_STEP: Duration = Duration::from_millis(1);
@@ -63,6 +58,7 @@ pub(super) struct Producer {
     inner: BaseProducer<Context>,
     /// By topic, only for those with a limit below [`BATCH_BYTES`].
     windows: HashMap<String, Window>,
+    queue: Queue,
     is_in_transaction: bool,
 }
 
@@ -87,6 +83,7 @@ impl Producer {
         let producer = Self {
             inner: inner.map_err(|error| errors::from_creation(&error))?,
             windows: HashMap::new(),
+            queue: Queue::default(),
             is_in_transaction: false,
         };
         // Without a connection, librdkafka looks for the coordinator only every 500 ms.
@@ -98,6 +95,8 @@ impl Producer {
 
     /// Loads a topic's partitions, which librdkafka would otherwise do up to a second later.
     pub(super) fn prepare(&mut self, topic: &Topic) -> Result<(), SinkError> {
+        let partitions = usize::try_from(topic.partitions).unwrap_or(usize::MAX);
+        self.queue.set_partition_count(&topic.name, partitions);
         self.windows.remove(&topic.name);
         if let Some(bytes_max) = topic.bytes_max.filter(|it| *it < BATCH_BYTES) {
             self.set_window(&topic.name, bytes_max);
@@ -127,6 +126,7 @@ impl Producer {
 
     pub(super) fn begin(&mut self) -> Result<(), SinkError> {
         self.inner.context().reset();
+        self.queue.begin_transaction();
         self.retry("begin a transaction", |_| self.inner.begin_transaction())?;
         self.is_in_transaction = true;
         Ok(())
@@ -150,6 +150,7 @@ impl Producer {
         let mut full_since = None;
         loop {
             let Err((error, returned)) = self.inner.send(native) else {
+                self.queue.add(topic, record.size());
                 return Ok(());
             };
             let action = format!("write to the topic {topic}");
@@ -158,7 +159,12 @@ impl Producer {
                 self.flush()?;
                 return Err(self.explain(errors::convert(&action, &error)).into());
             }
-            self.wait(&action, *full_since.get_or_insert_with(Instant::now))?;
+            let since = *full_since.get_or_insert_with(Instant::now);
+            match self.queue.needs_flush(record.size(), since.elapsed()) {
+                true => self.flush_step(),
+                false => self.poll(),
+            }
+            self.check(&action, since)?;
             native = returned;
         }
     }
@@ -219,13 +225,23 @@ impl Producer {
                 self.inner.purge(PurgeConfig::default().queue());
                 is_purged = true;
             }
-            self.wait("write to Kafka", since)?;
+            self.flush_step();
+            if is_purged {
+                // There is a failure report for each partition.
+                self.poll();
+            }
+            self.check("write to Kafka", since)?;
         }
         Ok(())
     }
 
-    fn wait(&self, action: &str, since: Instant) -> Result<(), SinkError> {
-        self.inner.poll(POLL_STEP);
+    /// Sends the record batches that are not full too, and runs at most one callback.
+    fn flush_step(&self) {
+        pgcapture_kafka_flush::flush(&self.inner, POLL_STEP);
+        self.inner.poll(Duration::ZERO);
+    }
+
+    fn check(&self, action: &str, since: Instant) -> Result<(), SinkError> {
         let checked = self.inner.context().check(action, since);
         checked.map_err(|error| self.explain(error))
     }
