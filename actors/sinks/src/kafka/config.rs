@@ -40,6 +40,10 @@ const RECORD_BYTES_MAX: i32 = 64 << 20;
 /// Asks for the broker's default number of partitions or replicas.
 const BROKER_DEFAULT: i32 = -1;
 
+/// librdkafka busy-loops while a record's linger has expired and an earlier request blocks its partition.
+/// This value exceeds the usual wait in a full queue. A commit flushes, so it does not wait this long.
+const LINGER_MS: u32 = 200;
+
 /// Has no `Debug`, because the client settings contain secrets.
 pub(super) struct Config {
     pub(super) target: Target,
@@ -50,6 +54,7 @@ pub(super) struct Config {
     pub(super) replication_factor: i32,
     pub(super) record_bytes_max: usize,
     pub(super) exposes_password: bool,
+    pub(super) linger_ms: u32,
     client: ClientConfig,
 }
 
@@ -95,6 +100,7 @@ impl Config {
             replication_factor: number("replication_factor", 1..=100)?.unwrap_or(BROKER_DEFAULT),
             record_bytes_max: record_bytes.unwrap_or(RECORD_BYTES_DEFAULT) as usize,
             exposes_password: mechanism == Some("PLAIN") && !has_tls,
+            linger_ms: LINGER_MS,
             client,
             target,
         })

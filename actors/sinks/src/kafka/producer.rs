@@ -22,10 +22,6 @@ use super::{
     records::{Record, VERSION_HEADER},
 };
 
-/// librdkafka busy-loops while a record's linger has expired and an earlier request blocks its partition.
-/// This value exceeds the usual wait in a full queue. A commit flushes, so it does not wait this long.
-const LINGER_MS: &str = "200";
-
 /// rdkafka's own flush and commit wait in steps of 100 ms.
 const POLL_STEP: Duration = Duration::from_millis(1);
 
@@ -74,7 +70,7 @@ impl Producer {
             .set("transaction.timeout.ms", "60000")
             .set("partitioner", "murmur2_random")
             .set("compression.type", config.compression)
-            .set("linger.ms", LINGER_MS)
+            .set("linger.ms", config.linger_ms.to_string())
             .set("batch.size", BATCH_BYTES.to_string())
             .set("message.max.bytes", request_bytes.to_string())
             .set("queue.buffering.max.kbytes", queue_kib.to_string())

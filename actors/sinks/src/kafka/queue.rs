@@ -17,6 +17,7 @@ const WAIT_MAX: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
+    /// By topic. A sink has at most [`TOPICS_MAX`](super::position::TOPICS_MAX) table topics.
     partition_counts: HashMap<String, usize>,
     last_topic: String,
     /// The size of the records since the last record of another topic.

@@ -23,6 +23,7 @@ async fn the_sink_writes_to_a_real_broker() {
         exactly_once::a_reopened_sink_continues_and_fences_its_predecessor(kafka).boxed_local(),
         exactly_once::a_second_sink_needs_a_takeover(kafka).boxed_local(),
         exactly_once::a_dropped_write_commits_nothing(kafka).boxed_local(),
+        exactly_once::a_commit_does_not_wait_for_the_linger(kafka).boxed_local(),
         topics::partitions_are_those_of_the_java_client(kafka).boxed_local(),
         topics::deletes_and_key_changes_are_written_as_by_debezium(kafka).boxed_local(),
         topics::a_truncate_reaches_every_partition(kafka).boxed_local(),

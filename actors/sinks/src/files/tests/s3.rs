@@ -117,6 +117,23 @@ async fn unsuitable_servers_are_refused_without_quoting_them() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_copy_that_fails_after_status_200_is_an_error() -> Result<()> {
+    let router = Router::new().fallback(async |method: Method| match method {
+        Method::PUT => (StatusCode::OK, "<Error><Code>AccessDenied</Code></Error>"),
+        _ => (StatusCode::NOT_FOUND, ""),
+    });
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let endpoint = format!("http://{}", listener.local_addr()?);
+    let store = Files::new(target(&endpoint, "s3://lake"))?.store;
+    let error = tokio::select! {
+        result = store.copy("staged", "published") => result.unwrap_err(),
+        ended = axum::serve(listener, router).into_future() => panic!("{ended:?}"),
+    };
+    assert!(error.message.contains("find the copy"), "{error}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_cancelled_multipart_upload_is_aborted() -> Result<()> {
     let (requests, mut received) = mpsc::channel(8);
     let router = Router::new().fallback(async move |method: Method, _: Bytes| {

@@ -6,7 +6,10 @@ use pgcapture_harness::{targets::kafka::Kafka, until};
 use super::fixture::{
     assert_error, assert_ids, committed, connector, inserts, open, target, try_open,
 };
-use crate::testing::{at, orders};
+use crate::{
+    kafka::{client::TIMEOUT, config::Config, worker},
+    testing::{at, orders},
+};
 
 /// With this topic limit each record needs its own request, so a large batch takes about a minute.
 const SLOW: (&str, &str) = ("max.message.bytes", "500");
@@ -98,4 +101,13 @@ pub(super) async fn a_killed_broker_loses_and_repeats_nothing(kafka: &mut Kafka)
     assert_eq!(opened.position, Some(at(2, 1)));
     opened.sink.write(&batch).await.unwrap();
     assert_ids(kafka, "killed", 1..=SLOW_ROWS).await;
+}
+
+pub(super) async fn a_commit_does_not_wait_for_the_linger(kafka: &Kafka) {
+    let mut config = Config::parse(target(kafka, "linger", &[])).unwrap();
+    // A write that waited this long would time out.
+    config.linger_ms = u32::try_from(TIMEOUT.as_millis() * 3 / 2).unwrap();
+    let mut opened = worker::open(config.into()).await.unwrap();
+    opened.sink.write(&inserts(1..=3)).await.unwrap();
+    assert_eq!(committed(kafka, "linger.public.orders", 3).await.len(), 3);
 }
