@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{codes::sink::STALE, sink::collector::UNACCEPTED_GAP};
-use pgcapture_proto::admin::v1::{Sink, SinkState, StaleTables};
+use pgcapture_proto::admin::v1::{RetainedRule, Sink, SinkState, StaleTables};
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 
@@ -37,6 +37,7 @@ pub struct SinkView {
     /// The id of the dump of the running resync.
     pub dump: Option<String>,
     pub options: BTreeMap<String, String>,
+    pub retained_rules: Vec<RetainedRuleView>,
     pub created_at: Option<String>,
     pub failing_since: Option<String>,
     pub error: Option<DiagnosticView>,
@@ -53,6 +54,24 @@ pub struct StaleView {
     pub reason: String,
     /// False while the resync waits for a command.
     pub approved: bool,
+}
+
+/// A removed column rule or filter. It still applies to changes that were committed before its removal.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct RetainedRuleView {
+    pub option: String,
+    pub rule: String,
+    pub removed_at: Option<String>,
+}
+
+impl From<RetainedRule> for RetainedRuleView {
+    fn from(retained: RetainedRule) -> Self {
+        Self {
+            option: retained.option,
+            rule: retained.rule,
+            removed_at: time_text(retained.removed_at),
+        }
+    }
 }
 
 const fn state_name(state: SinkState) -> &'static str {
@@ -105,6 +124,7 @@ impl From<Sink> for SinkView {
             stale: sink.stale.into_iter().map(StaleView::from).collect(),
             dump: non_empty(sink.dump_id),
             options: sink.options.into_iter().collect(),
+            retained_rules: sink.retained_rules.into_iter().map(Into::into).collect(),
             created_at: time_text(sink.created_at),
             failing_since: time_text(sink.failing_since),
             error: sink.error.map(DiagnosticView::from),

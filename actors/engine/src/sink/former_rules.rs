@@ -33,11 +33,13 @@ fn stored_name(list: &str) -> String {
 pub struct FormerRules(Vec<FormerRule>);
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct FormerRule {
-    pub(super) text: String,
+pub struct FormerRule {
+    /// The option that had the rule.
+    pub option: &'static str,
+    pub text: String,
     /// Has exactly one column rule or filter.
     pub(super) rule: Rules,
-    removed_at: PgTime,
+    pub removed_at: PgTime,
 }
 
 /// The outcome of removing rules.
@@ -109,6 +111,7 @@ impl FormerRules {
                     .parse::<i64>()
                     .map_err(|it| SinkError::option(&name, it.to_string()))?;
                 rules.push(FormerRule {
+                    option: list,
                     text: text.to_owned(),
                     rule: parse_entry(list, text)?,
                     removed_at: PgTime::from_unix_micros(time),
@@ -117,6 +120,11 @@ impl FormerRules {
         }
         rules.sort_by_key(|it| Reverse(it.removed_at));
         Ok(Self(rules))
+    }
+
+    #[must_use]
+    pub fn all(&self) -> &[FormerRule] {
+        &self.0
     }
 
     /// Retains the rules which `after` removes and whose name is gone.

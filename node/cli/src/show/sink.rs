@@ -24,15 +24,28 @@ fn state_text(sink: &SinkView) -> String {
     format!("{mark}{}{dumping}", sink.state_name())
 }
 
+fn assignment(name: &str, value: &str) -> String {
+    match value.contains(' ') {
+        true => format!("{name}={value:?}"),
+        false => format!("{name}={value}"),
+    }
+}
+
 fn options_text(sink: &SinkView) -> Option<String> {
     let options = sink.options.iter().filter(|(name, _)| *name != "to");
-    let options: Vec<_> = options
-        .map(|(name, value)| match value.contains(' ') {
-            true => format!("{name}={value:?}"),
-            false => format!("{name}={value}"),
-        })
-        .collect();
+    let options = Vec::from_iter(options.map(|(name, value)| assignment(name, value)));
     (!options.is_empty()).then(|| options.join(" "))
+}
+
+fn retained_text(sink: &SinkView) -> Option<String> {
+    let rules = Vec::from_iter(sink.retained_rules.iter().map(|it| {
+        let time = it.removed_at.as_deref().unwrap_or("its removal");
+        format!(
+            "{} for changes before {time}",
+            assignment(&it.option, &it.rule)
+        )
+    }));
+    (!rules.is_empty()).then(|| rules.join("; "))
 }
 
 /// Formats a problem as two lines. Its text may come from the target.
@@ -61,6 +74,7 @@ impl View for SinkView {
         ("FAILING SINCE", true),
         ("CREATED", true),
         ("OPTIONS", true),
+        ("RETAINED", true),
     ];
 
     fn cells(&self) -> Vec<String> {
@@ -84,6 +98,7 @@ impl View for SinkView {
             or_dash(self.failing_since.clone()),
             or_dash(self.created_at.clone()),
             or_dash(options_text(self)),
+            or_dash(retained_text(self)),
         ]
     }
 
@@ -141,7 +156,7 @@ mod tests {
                 .to_owned()
                 + r#""position":null,"lag_bytes":0,"lag_seconds":0.0,"rows":0,"dead_letters":0,"#
                 + r#""stale":[{"table":null,"reason":"","approved":true}],"dump":null,"options":{},"#
-                + r#""created_at":null,"failing_since":null,"error":null,"resync_error":null}"#
+                + r#""retained_rules":[],"created_at":null,"failing_since":null,"error":null,"resync_error":null}"#
         );
     }
 

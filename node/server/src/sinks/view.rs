@@ -11,10 +11,13 @@ use pgcapture_engine::{
     sink::{
         allow::{parse_destination, redacted},
         error::SinkError,
+        former_rules::FormerRules,
         progress::Progress,
     },
 };
-use pgcapture_proto::admin::v1::{Sink, SinkDetails, SinkState, StaleTables, Trouble};
+use pgcapture_proto::admin::v1::{
+    RetainedRule, Sink, SinkDetails, SinkState, StaleTables, Trouble,
+};
 use pgcapture_sinks::{
     definition::kind_of,
     runner::{self, Status},
@@ -80,7 +83,19 @@ pub(super) fn sink(stored: &StoredSink, state: &State, observed: Observed<'_>) -
             .map(|error| trouble(&stored.name, &error.into())),
         created_at: stored.created_at(),
         flush_interval_micros: u64::try_from(flush_interval(stored, kind).as_micros()).unwrap_or(0),
+        retained_rules: retained_rules(stored),
     }
+}
+
+fn retained_rules(stored: &StoredSink) -> Vec<RetainedRule> {
+    // A malformed rule also keeps the sink from starting, which reports the error.
+    let rules = FormerRules::parse(&stored.options).unwrap_or_default();
+    let rules = rules.all().iter().map(|it| RetainedRule {
+        option: it.option.to_owned(),
+        rule: it.text.clone(),
+        removed_at: it.removed_at.unix_micros(),
+    });
+    rules.collect()
 }
 
 fn flush_interval(stored: &StoredSink, kind: Option<&Kind>) -> Duration {

@@ -198,6 +198,7 @@ async fn the_backlog_of_a_renamed_table_keeps_its_removed_mask() -> Result<()> {
         "sink set out mask=public.t.email=null,public.u.email=null # 3: write the schema as *
                    sink set out mask=public.u.email=null # still apply to pending changes
                    sink set out batch_rows=100
+                   sink show out # mask=public.t.email=null for changes before 2
                    sink resume out";
     it.node.run(correct).await?;
     it.until_files("out/public/t", &["id", "email"], "SELECT 1, NULL")
