@@ -348,6 +348,16 @@ fn every_source_file_has_a_module_doc_and_stays_within_size_limits() {
 }
 
 #[test]
+fn sql_for_users_databases_is_ascii() {
+    let scripts = files(&["sql"]).into_iter();
+    let found = scripts.filter(|(path, text)| path.starts_with("actors/src/") && !text.is_ascii());
+    assert_no_violations(
+        "PostgreSQL rejects a script with a character that the database's encoding lacks, even in a comment",
+        &Vec::from_iter(found.map(|(path, _)| path)),
+    );
+}
+
+#[test]
 fn the_engine_does_no_io() {
     let mut breaks = Vec::new();
     for (path, text) in files(&["rs"]) {

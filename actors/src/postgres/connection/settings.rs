@@ -37,7 +37,7 @@ pub(super) const TEXT_FORMATS: [(&str, &str); 4] = [
 
 /// Disables timeouts that would cancel our statements, and pins defaults that would change their
 /// meaning. A caller that wants a timeout sets it after login.
-const PINNED_SETTINGS: [(&str, &str); 14] = [
+const PINNED_SETTINGS: [(&str, &str); 15] = [
     ("statement_timeout", "0"),
     ("lock_timeout", "0"),
     ("idle_in_transaction_session_timeout", "0"),
@@ -57,6 +57,8 @@ const PINNED_SETTINGS: [(&str, &str); 14] = [
     ("constraint_exclusion", "off"),
     // The planner overestimates catalog queries, and compiling takes longer than running them.
     ("jit", "off"),
+    // The database's style rules must not reject our functions, or those that the source has accepted.
+    ("plpgsql.extra_errors", "none"),
 ];
 
 /// Servers before version 17 would reject this setting in the startup message, so it is sent there

@@ -9,6 +9,19 @@ RETURNS text LANGUAGE sql STRICT AS $function$
         || body || '; PERFORM set_config(''search_path'', authors_path, true); END')
 $function$;
 
+-- Returns a statement that has the effect of `statement` with standard_conforming_strings on, whatever the author has set.
+CREATE OR REPLACE FUNCTION pgcapture.with_standard_strings(statement text)
+RETURNS text LANGUAGE sql STRICT AS $function$
+    SELECT CASE strpos(statement, chr(92)) WHEN 0 THEN statement ELSE pgcapture.replica_block(format($block$
+        DECLARE
+            authors_value text := current_setting('standard_conforming_strings');
+        BEGIN
+            SET LOCAL standard_conforming_strings = on;
+            EXECUTE %L;
+            PERFORM set_config('standard_conforming_strings', authors_value, true);
+        END$block$, statement)) END
+$function$;
+
 -- Returns the statement that detaches a partition on a replica, unless a preparation has detached it already.
 CREATE OR REPLACE FUNCTION pgcapture.detach_once(parent regclass, child regclass)
 RETURNS text LANGUAGE sql STRICT AS $function$
@@ -17,10 +30,10 @@ RETURNS text LANGUAGE sql STRICT AS $function$
             || 'THEN ALTER TABLE %1$s DETACH PARTITION %2$s; END IF', parent, child))
 $function$;
 
--- DETACH PARTITION … CONCURRENTLY turns the bounds into a check. Replicas detach in a transaction, which does not.
+-- DETACH PARTITION ... CONCURRENTLY turns the bounds into a check. Replicas detach in a transaction, which does not.
 -- Returns the statement that adds the newest check of the partition where it is missing.
 CREATE OR REPLACE FUNCTION pgcapture.detach_correction(child oid)
-RETURNS text LANGUAGE sql STABLE SET DateStyle = 'ISO, MDY' AS $function$
+RETURNS text LANGUAGE sql STABLE SET DateStyle = 'ISO, MDY' SET extra_float_digits = 3 AS $function$
     SELECT format('DO %L', format(
         'BEGIN ALTER TABLE %s ADD CONSTRAINT %I %s; EXCEPTION WHEN duplicate_object THEN NULL; END',
         conrelid::regclass, conname, pg_get_constraintdef(oid)))
@@ -191,7 +204,7 @@ BEGIN
 END
 $function$;
 
--- LIKE … INCLUDING does not lock out CREATE INDEX, CREATE STATISTICS and COMMENT on the original table, which may commit
+-- LIKE ... INCLUDING does not lock out CREATE INDEX, CREATE STATISTICS and COMMENT on the original table, which may commit
 -- first. Returns the statement that removes what only the replica has copied.
 CREATE OR REPLACE FUNCTION pgcapture.like_correction()
 RETURNS text LANGUAGE plpgsql AS $function$
@@ -230,9 +243,10 @@ BEGIN
     RETURN pgcapture.replica_block(replace($block$
 /* not_null_names.sql */
         $block$, '/* names */', (
-        SELECT quote_literal(jsonb_agg(DISTINCT jsonb_build_array(objid::regclass, coalesce(name[1], lower(name[2])))))
+        SELECT quote_literal(jsonb_agg(DISTINCT jsonb_build_array(objid::regclass,
+            coalesce(replace(name[1], '""', '"'), lower(name[2])))))
         FROM pg_event_trigger_ddl_commands(),
-            regexp_matches(words, '"([^"]*_not_null[0-9]*)"|([[:alnum:]_$]*_not_null[0-9]*)', 'gi') name
+            regexp_matches(words, '"((?:[^"]|"")*_not_null[0-9]*)"|([[:alnum:]_$]*_not_null[0-9]*)', 'gi') name
         WHERE object_type IN ('table', 'table column'))));
 END
 $function$;
@@ -250,7 +264,7 @@ BEGIN
 END
 $function$;
 
--- Gives a replica's session the values that the SET … FROM CURRENT clauses of a routine have read.
+-- Gives a replica's session the values that the SET ... FROM CURRENT clauses of a routine have read.
 CREATE OR REPLACE FUNCTION pgcapture.settings_preparation(words text)
 RETURNS text LANGUAGE sql AS $function$
     SELECT string_agg(format('SELECT pg_catalog.set_config(%L, %L, true)', option_name, option_value), '; ')

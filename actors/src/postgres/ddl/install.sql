@@ -12,6 +12,8 @@ DECLARE
     stranger name;
 BEGIN
     PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+    -- The database's style rules for PL/pgSQL must not reject these functions.
+    PERFORM set_config('plpgsql.extra_errors', 'none', true);
     IF EXISTS (SELECT FROM pg_extension WHERE extname = 'pgcapture') THEN
         RAISE EXCEPTION 'the extension pgcapture records the DDL of this database already';
     END IF;
@@ -104,7 +106,7 @@ RETURNS text LANGUAGE sql IMMUTABLE AS $function$
         $re$|"[^"]*"$re$, CASE WHEN has_escapes THEN '' ELSE $re$|'[^']*'$re$ END)
 $function$;
 
--- Rewrites each identifier of the form U&"…" as an ordinary quoted one, which parse_ident() can read.
+-- Rewrites each identifier of the form U&"..." as an ordinary quoted one, which parse_ident() can read.
 CREATE OR REPLACE FUNCTION pgcapture.without_unicode_escapes(words text)
 RETURNS text LANGUAGE plpgsql IMMUTABLE AS $function$
 BEGIN
@@ -245,7 +247,7 @@ BEGIN
         WHILE bare ~ '[(][^()]*[)]' LOOP
             bare := regexp_replace(bare, '[(][^()]*[)]', ' _ ', 'g');
         END LOOP;
-        -- In WITH … INSERT INTO and MERGE INTO, no SELECT precedes the keyword outside parentheses.
+        -- In WITH ... INSERT INTO and MERGE INTO, no SELECT precedes the keyword outside parentheses.
         RETURN bare ~* '[[:<:]]select[[:>:]].*[[:<:]]into[[:>:]]';
     ELSIF tag IN ('GRANT', 'REVOKE') THEN
         IF head !~ ('^' || tag || '[[:>:]]') THEN
@@ -463,10 +465,12 @@ $function$;
 CREATE OR REPLACE FUNCTION pgcapture.without_temporary(statement text)
 RETURNS text LANGUAGE plpgsql AS $function$
 DECLARE
-    parts constant text[] := regexp_match(statement, '(?i)^.*?[[:<:]]on[[:space:]]+(.*?)[[:space:]]+(?:to|from)[[:>:]]');
+    parts constant text[] := regexp_match(statement,
+        '(?i)^(.*?)[[:<:]](on[[:space:]]+)(.*?)[[:space:]]+(?:to|from)[[:>:]]');
     kind constant text := lower(substring(
-        parts[1] FROM '(?i)^(table|sequence|function|procedure|routine|type|domain)[[:space:]]'));
-    named constant text := ltrim(substr(parts[1], coalesce(length(kind), 0) + 1), E' \t\n\r');
+        parts[3] FROM '(?i)^(table|sequence|function|procedure|routine|type|domain)[[:space:]]'));
+    named constant text := ltrim(substr(parts[3], coalesce(length(kind), 0) + 1), E' \t\n\r');
+    named_at constant int := length(array_to_string(parts, '')) - length(named) + 1;
     kept text;
     has_temporary boolean;
 BEGIN
@@ -475,11 +479,12 @@ BEGIN
     INTO kept, has_temporary
     FROM regexp_matches(named, '(?:"[^"]*"|[(][^)]*[)]|[^,"(])+', 'g') WITH ORDINALITY listed(item, place),
         btrim(item[1], E' \t\n\r') name,
-        LATERAL (SELECT name ~* '^"?pg_temp' OR coalesce(kind, 'table') IN ('table', 'sequence') AND EXISTS (
+        LATERAL (SELECT name ~* '^"?pg_temp(_[0-9]+)?"?[[:space:]]*[.]'
+            OR coalesce(kind, 'table') IN ('table', 'sequence') AND EXISTS (
             SELECT FROM pg_class WHERE relpersistence = 't'
             AND oid = pgcapture.find_relation(name, current_setting('pgcapture.caller_schemas')::text[]))
         ) a(is_temporary);
-    RETURN CASE WHEN has_temporary THEN replace(statement, named, kept) ELSE statement END;
+    RETURN CASE WHEN has_temporary THEN overlay(statement PLACING kept FROM named_at FOR length(named)) ELSE statement END;
 END
 $function$;
 
@@ -487,7 +492,7 @@ $function$;
 CREATE OR REPLACE FUNCTION pgcapture.makes_temporary(words text)
 RETURNS boolean LANGUAGE sql STABLE AS $function$
     SELECT target ~* '^((global|local)[[:space:]]+)?temp(orary)?[[:space:]]'
-        OR name ~* '^(pg_temp|"pg_temp)'
+        OR name ~* '^"?pg_temp(_[0-9]+)?"?[[:space:]]*[.]'
         OR name !~ '^("[^"]*"|[^[:space:]".(]+)+[[:space:]]*[.]'
             AND current_setting('pgcapture.caller_schema') LIKE 'pg_temp%'
     FROM (SELECT substring(regexp_replace(words, $re$("[^"]*")|'[^']*'$re$, E'\\1', 'g')

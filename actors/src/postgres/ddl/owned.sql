@@ -1,4 +1,4 @@
--- The objects that have an owner of their own, each with its keyword in `ALTER … OWNER TO` and the transaction that wrote
+-- The objects that have an owner of their own, each with its keyword in `ALTER ... OWNER TO` and the transaction that wrote
 -- it last. Indexes, row types, array types and the sequences of columns follow another object and are left out.
 -- A multirange type follows its range type only from PostgreSQL 17 on. It is listed there too, for older replicas.
 SELECT

@@ -304,8 +304,8 @@ BEGIN
                     ELSE c.relkind IN ('v', 'm', 'f') END))),
             -- The replica would read 'now' at another time.
             'corrections', CASE WHEN reads_clock THEN (
-                SELECT string_agg(format('ALTER TABLE ONLY %s ALTER COLUMN %I SET DEFAULT %s',
-                    adrelid::regclass, attname, pg_get_expr(adbin, adrelid)), '; ')
+                SELECT pgcapture.with_standard_strings(string_agg(format('ALTER TABLE ONLY %s ALTER COLUMN %I SET DEFAULT %s',
+                    adrelid::regclass, attname, pg_get_expr(adbin, adrelid)), '; '))
                 FROM subject JOIN pg_attrdef d ON kind = 'relation' AND adrelid = id
                 JOIN pg_attribute ON attrelid = adrelid AND attnum = adnum
                 WHERE pgcapture.is_recent(d.xmin) AND attgenerated = ''
@@ -372,7 +372,7 @@ RETURNS oid LANGUAGE sql STABLE AS $function$
         current_setting('pgcapture.caller_schemas')::text[])
 $function$;
 
--- Tells whether CREATE TABLE IF NOT EXISTS … AS will find its name taken. It then does nothing and needs no privilege.
+-- Tells whether CREATE TABLE IF NOT EXISTS ... AS will find its name taken. It then does nothing and needs no privilege.
 CREATE OR REPLACE FUNCTION pgcapture.makes_nothing(words text)
 RETURNS boolean LANGUAGE sql STABLE AS $function$
     SELECT pgcapture.find_relation(
@@ -385,14 +385,21 @@ $function$;
 -- Replaces each LIKE that names a temporary table with that table's columns. If it has brought constraints or indexes
 -- too, the fingerprint shows that a replica lacks them.
 CREATE OR REPLACE FUNCTION pgcapture.without_temporary_like(statement text)
-RETURNS text LANGUAGE plpgsql AS $function$
+RETURNS text LANGUAGE plpgsql SET DateStyle = 'ISO' SET extra_float_digits = 3 AS $function$
 DECLARE
+    has_escapes constant boolean := NOT current_setting('standard_conforming_strings')::boolean;
+    done text := '';
     clause text[];
+    place int;
     columns text;
 BEGIN
-    FOR clause IN SELECT regexp_matches(statement, '([(,][[:space:]]*)(like[[:space:]]+((?:"[^"]*"|[^[:space:]",)])+)'
-        || '((?:[[:space:]]+(?:in|ex)cluding[[:space:]]+[a-z]+)*))([[:space:]]*[,)])', 'gi')
     LOOP
+        clause := regexp_match(statement, '([(,][[:space:]]*)(like[[:space:]]+((?:"[^"]*"|[^[:space:]",)])+)'
+            || '((?:[[:space:]]+(?:in|ex)cluding[[:space:]]+[a-z]+)*))([[:space:]]*[,)])', 'i');
+        EXIT WHEN clause IS NULL;
+        place := strpos(statement, clause[1] || clause[2] || clause[5]) + length(clause[1]);
+        done := done || left(statement, place - 1);
+        statement := substr(statement, place);
         SELECT string_agg(concat_ws(' ', quote_ident(attname), format_type(atttypid, atttypmod),
             'COLLATE ' || nullif(attcollation, 0)::regcollation,
             (SELECT 'CONSTRAINT ' || quote_ident(conname) FROM pg_constraint
@@ -404,11 +411,13 @@ BEGIN
         LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
         WHERE c.oid = pgcapture.find_relation(clause[3], current_setting('pgcapture.caller_schemas')::text[])
         AND relpersistence = 't' AND attnum > 0 AND NOT attisdropped;
-        IF columns IS NOT NULL THEN
-            statement := replace(statement, clause[1] || clause[2] || clause[5], clause[1] || columns || clause[5]);
+        -- Inside a literal, a quoted name or a comment, a semicolon would not end the statement.
+        IF columns IS NOT NULL AND (pgcapture.first_statement(done || '; ', false, has_escapes)).size IS NOT NULL THEN
+            done := done || columns;
+            statement := substr(statement, length(clause[2]) + 1);
         END IF;
     END LOOP;
-    RETURN statement;
+    RETURN done || statement;
 END
 $function$;
 
@@ -457,7 +466,7 @@ $function$;
 -- extensions, and objects of this server: publications, subscriptions, user mappings and our own schema.
 CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
--- pgcapture DDL capture, version 11
+-- pgcapture DDL capture, version 12
 DECLARE
     is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
     author text := current_setting('pgcapture.caller_role', true);

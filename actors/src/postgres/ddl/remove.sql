@@ -32,7 +32,8 @@ BEGIN
             'runs_script', 'set_patterns', 'settings_preparation', 'shadowing_setting', 'spares', 'statement_of_function',
             'suspend_table', 'table_schemas', 'take_over', 'tell_of_altered_table', 'tell_of_table', 'touched_objects',
             'unpublish_tables', 'update_readers', 'usable_spares', 'used_objects', 'waiting_tables', 'watch_tables',
-            'with_ancestors', 'without_temporary', 'without_temporary_like', 'without_unicode_escapes', 'write_notice',
+            'with_ancestors', 'with_standard_strings',
+            'without_temporary', 'without_temporary_like', 'without_unicode_escapes', 'write_notice',
             'write_row'));
     FOR made IN SELECT evtname FROM pg_event_trigger WHERE evtfoid = ANY (ours) LOOP
         EXECUTE format('DROP EVENT TRIGGER %I', made);
