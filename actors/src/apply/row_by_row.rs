@@ -28,9 +28,15 @@ pub(super) const RELEASE_SAVEPOINT: &str = "RELEASE one";
 const TEXT_OID: u32 = 25;
 /// Server receive functions for types that can be altered without locking the tables that use them.
 /// A transaction that commits after such a change may contain values in the old format, so the
-/// affected table is copied again. `findoprnd_recurse` is listed for another reason: it rejects an empty
-/// `tsquery` inside another value.
-const TYPE_RECV_FUNCTIONS: [&str; 3] = ["enum_recv", "record_recv", "findoprnd_recurse"];
+/// affected table is copied again. The last three are listed for another reason: they reject an empty
+/// `tsquery`, `int2vector` or `oidvector` inside another value.
+const TYPE_RECV_FUNCTIONS: [&str; 5] = [
+    "enum_recv",
+    "record_recv",
+    "findoprnd_recurse",
+    "int2vectorrecv",
+    "oidvectorrecv",
+];
 /// Maximum number of characters shown for each key value.
 const KEY_CHARS_MAX: usize = 100;
 

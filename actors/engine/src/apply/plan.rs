@@ -248,9 +248,17 @@ impl Parameter {
         self.column.is_text_only
     }
 
-    /// Returns whether `value` is an empty `tsquery`, which PostgreSQL sends but cannot receive in binary format.
-    pub(super) fn is_empty_tsquery(&self, value: &[u8]) -> bool {
-        self.type_oid == TSQUERY_OID && value == [0; 4]
+    /// Returns whether `value` is an empty `tsquery`, `int2vector` or `oidvector`. PostgreSQL sends these in binary
+    /// format, but receives them only as text.
+    pub(super) fn needs_empty_text(&self, value: &[u8]) -> bool {
+        const INT2VECTOR_OID: u32 = 22;
+        const OIDVECTOR_OID: u32 = 30;
+        const VECTOR_HEADER_BYTES: usize = 20;
+        match self.type_oid {
+            TSQUERY_OID => value == [0; 4],
+            INT2VECTOR_OID | OIDVECTOR_OID => value.len() == VECTOR_HEADER_BYTES,
+            _ => false,
+        }
     }
 
     /// Returns whether the value is bound as the column's own type, so that no cast is needed.

@@ -462,7 +462,7 @@ impl Scratch {
                     self.texts.push(at);
                     put_value(text, &mut self.values);
                 }
-                Value::Binary(bytes) if parameter.is_empty_tsquery(bytes) => {
+                Value::Binary(bytes) if parameter.needs_empty_text(bytes) => {
                     self.texts.push(at);
                     put_value(b"", &mut self.values);
                 }

@@ -112,20 +112,32 @@ impl RowFilter<'_> {
     /// Returns the parts that locate one row of table `t`: the `WITH` clause, the `FROM` item and
     /// the condition.
     fn one(&self, table: &Table) -> (String, &'static str, String) {
-        let numbered = || self.columns.iter().zip(self.first..);
         if !self.is_whole_row {
+            let numbered = self.columns.iter().zip(self.first..);
             let equal =
                 |((column, _), at): (&(&Column, bool), usize)| is_equal(column, &parameter(at));
-            return (String::new(), "", list(numbered(), " AND ", equal));
+            return (String::new(), "", list(numbered, " AND ", equal));
         }
+        // A composite that was stored before its type gained an attribute has other bytes than an equal new value.
+        let mut rows = self.identical_rows(table, |it| it.form.has_composite());
+        // Formatting is slow, so this second scan runs only if the first finds no row.
+        if self.columns.iter().any(|(it, _)| it.has_varying_bytes) {
+            rows += " UNION ALL ";
+            rows +=
+                &self.identical_rows(table, |it| it.form.has_composite() || it.has_varying_bytes);
+        }
+        (
+            format!("WITH one AS ({rows} LIMIT 1) "),
+            "one",
+            "t.ctid = one.c AND t.tableoid = one.o".to_owned(),
+        )
+    }
+
+    /// Returns a query for the rows whose columns equal the parameters, as text or as bytes.
+    fn identical_rows(&self, table: &Table, is_compared_as_text: fn(&Column) -> bool) -> String {
         let comparable = |column: &Column, value: String| match &table.guard {
-            // Compare composites as text. A value stored before its type gained an attribute has
-            // different bytes than an equal new value. Use `format`, which calls the output
-            // function, because the type's owner can define a custom cast to text. The bytes of a
-            // `tsquery` depend on whether it was written in text or binary format.
-            _ if column.form.has_composite() || column.has_tsquery => {
-                format!("format('%L', {value})")
-            }
+            // Use `format`, which calls the output function, because the type's owner can define a custom cast to text.
+            _ if is_compared_as_text(column) => format!("format('%L', {value})"),
             // `COALESCE` reduces a domain to its base type, which is how a guarded table's values
             // are bound.
             Some(_) => format!("COALESCE(NULL, {value})"),
@@ -134,7 +146,8 @@ impl RowFilter<'_> {
         let names = list(&self.columns, ", ", |(column, _)| {
             comparable(column, format!("t.{}", quote_ident(&column.name)))
         });
-        let values = list(numbered(), ", ", |((column, is_exact), at)| {
+        let numbered = self.columns.iter().zip(self.first..);
+        let values = list(numbered, ", ", |((column, is_exact), at)| {
             let value = match is_exact {
                 true => parameter(at),
                 false => format!("{}::{}", parameter(at), column.type_name),
@@ -143,15 +156,10 @@ impl RowFilter<'_> {
         });
         // `*=` compares the stored bytes, so NULLs are equal and the types need no equality
         // operator.
-        let with = format!(
-            "WITH one AS (SELECT t.tableoid AS o, t.ctid AS c FROM {} AS t \
-             WHERE ROW({names})::record OPERATOR(pg_catalog.*=) ROW({values})::record LIMIT 1) ",
+        format!(
+            "SELECT t.tableoid AS o, t.ctid AS c FROM {} AS t \
+             WHERE ROW({names})::record OPERATOR(pg_catalog.*=) ROW({values})::record",
             rows_of(table)
-        );
-        (
-            with,
-            "one",
-            "t.ctid = one.c AND t.tableoid = one.o".to_owned(),
         )
     }
 

@@ -48,8 +48,8 @@ pub struct Column {
     pub type_name: String,
     /// Whether the type accepts only text format.
     pub is_text_only: bool,
-    /// The result of [`has_tsquery`].
-    pub has_tsquery: bool,
+    /// The result of [`has_varying_bytes`].
+    pub has_varying_bytes: bool,
     /// The OID rewriting that values need before they are sent.
     pub form: Form,
     /// Whether this is a generated column, which the server computes.
@@ -109,18 +109,27 @@ pub enum TypeStructure {
 }
 
 pub(super) const TSQUERY_OID: u32 = 3615;
-const TSQUERY_ARRAY_OID: u32 = 3645;
+const XML_OID: u32 = 142;
 
-/// Returns whether a type is `tsquery`, or is built from it with arrays and domains.
+/// Returns whether a stored value can have other bytes than the same value from the stream.
+///
+/// The bytes of a `tsquery` depend on whether it was written in text or binary format. PostgreSQL sends `xml` without
+/// the usual declaration. An array keeps its null bitmap when its last NULL is overwritten. Domains over these types
+/// count too.
 #[must_use]
-pub fn has_tsquery<S: BuildHasher>(type_oid: u32, types: &HashMap<u32, TypeStructure, S>) -> bool {
+pub fn has_varying_bytes<S: BuildHasher>(
+    type_oid: u32,
+    is_array: bool,
+    types: &HashMap<u32, TypeStructure, S>,
+) -> bool {
     let parts = successors(Some(type_oid), |oid| match types.get(oid)? {
         TypeStructure::Base(part) | TypeStructure::Elements(part) => Some(*part),
         TypeStructure::Members(_) => None,
     });
-    parts
-        .take(DEPTH_MAX as usize)
-        .any(|oid| matches!(oid, TSQUERY_OID | TSQUERY_ARRAY_OID))
+    is_array
+        || parts
+            .take(DEPTH_MAX as usize)
+            .any(|oid| matches!(oid, TSQUERY_OID | XML_OID))
 }
 
 impl Form {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use pgcapture_engine::apply::{
     muting::Muting,
-    table::{Column, Equality, FIRST_USER_OID, Form, Table, TypeStructure, has_tsquery},
+    table::{Column, Equality, FIRST_USER_OID, Form, Table, TypeStructure, has_varying_bytes},
 };
 
 use crate::postgres::{Connection, PgError, Row, catalog::PARTS, guard};
@@ -13,7 +13,7 @@ use crate::postgres::{Connection, PgError, Row, catalog::PARTS, guard};
 /// table without columns. The key is the primary key, else the replica identity index, else another
 /// unique index on `NOT NULL` columns.
 const COLUMNS: &str = "SELECT a.attname AS name, a.atttypid AS type_oid, t.typarray AS array_oid, \
-     format_type(a.atttypid, -1) AS type_name, \
+     format_type(a.atttypid, -1) AS type_name, t.typcategory = 'A' AS is_array, \
      a.attgenerated <> '' AS is_generated, a.attidentity = 'a' AS is_always_identity, \
      (a.attnum = ANY ((k.indkey::int2[])[0:k.indnkeyatts - 1])) IS TRUE AS is_key, c.relkind = 'p' AS is_partitioned, \
      (SELECT count(*) FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid \
@@ -108,7 +108,7 @@ fn column_of(row: &Row, types: &HashMap<u32, TypeStructure>) -> Result<Column, P
         array_oid: row.get("array_oid")?,
         type_name: row.get("type_name")?,
         form: Form::of(type_oid, types),
-        has_tsquery: has_tsquery(type_oid, types),
+        has_varying_bytes: has_varying_bytes(type_oid, row.get("is_array")?, types),
         is_text_only: row.get("is_text_only")?,
         is_generated: row.get("is_generated")?,
         is_always_identity: row.get("is_always_identity")?,

@@ -28,11 +28,12 @@ pub(in crate::postgres) fn lacks_binary(oid: &str) -> String {
 
 /// Returns an expression that is true if values of type `oid` must be sent to another database as
 /// text. Binary arrays and composites embed the OIDs of their component types and reject other
-/// OIDs. Values of `regclass` and related types are themselves OIDs. An empty `tsquery` cannot be
-/// received in binary format.
+/// OIDs. Values of `regclass` and related types are themselves OIDs. An empty `tsquery`, `int2vector`
+/// or `oidvector` cannot be received in binary format.
 pub(in crate::postgres) fn is_bound_to_database(oid: &str) -> String {
     let holds_users_type = format!(
-        "t.typsend = 0 OR t.oid < {FIRST_NORMAL_OID} AND (t.typname LIKE 'reg%' OR t.typname = 'tsquery') \
+        "t.typsend = 0 OR t.oid < {FIRST_NORMAL_OID} \
+         AND (t.typname LIKE 'reg%' OR t.typname IN ('tsquery', 'int2vector', 'oidvector')) \
          OR t.typelem >= {FIRST_NORMAL_OID} \
          AND t.typsend = 'pg_catalog.array_send'::pg_catalog.regproc \
          OR EXISTS (SELECT FROM pg_catalog.pg_attribute m WHERE t.typrelid <> 0 \
