@@ -19,6 +19,7 @@
 pub mod change;
 pub mod change_parser;
 pub mod initial_copy;
+pub mod refresh_order;
 pub mod schema;
 pub mod upgrade;
 pub mod verify;

@@ -12,12 +12,14 @@ mod pgbouncer;
 mod privileges;
 mod publication;
 mod trial;
+mod views;
 
 pub use self::{
-    database::{Database, FailedRefresh},
-    extensions::GrantedRoutines,
+    database::Database,
+    extensions::ExtensionFindings,
     globals::{Globals, GlobalsScript},
     keyless::FormerIdentity,
     pgbouncer::PgBouncer,
     publication::Capture,
+    views::FailedRefresh,
 };

@@ -3,6 +3,7 @@
 
 mod catalogs;
 mod complete;
+mod contents;
 mod same_effect;
 mod settings;
 

@@ -19,14 +19,15 @@ mod pieces;
 
 mod progress;
 
+mod script;
+
 pub use self::{
-    archive::{
-        ObjectId, RequiredObjects, choose, choose_all, not_null_lookalikes, without_tablespaces,
-    },
+    archive::{ObjectId, RequiredObjects, choose, choose_all},
     column_order::{ColumnTemplate, ColumnTemplates, with_column_order},
     guarded::{EntryKey, GuardedEntries, GuardedEntry, Step, steps},
     key_order::{KeyOrder, OrderedEntry, PrimaryKeyReference},
     literals::standard_statements,
     pieces::{PIECE_BYTES, Piece, TableSize, cut},
     progress::{CopyProgress, CopyStep, TableCopy},
+    script::{not_null_lookalikes, without_tablespaces},
 };

@@ -17,6 +17,9 @@ use crate::{dump::TableName, tables::coverage::sql_name};
 /// Maximum number of differences that [`summary`] lists. The rest are only counted.
 const NAMED_MAX: usize = 20;
 
+/// Maximum number of foreign keys that one difference in their order lists.
+const KEYS_NAMED_MAX: usize = 100;
+
 /// Aspects whose values appear in messages. Other definitions can be long or contain secrets.
 const PRINTABLE_ASPECTS: [&str; 10] = [
     "owner",
@@ -222,7 +225,7 @@ pub fn differences(source: &Schema, replica: &Schema) -> Vec<Difference> {
 
 fn key_order(reordered: &foreign_keys::Reordered<'_>) -> Difference {
     let entry = |keys: &[&str]| Entry {
-        definition: unquoted(&keys.join(", ")),
+        definition: unquoted(&listed(keys, KEYS_NAMED_MAX, ", ")),
         ..Entry::default()
     };
     Difference {
@@ -246,11 +249,16 @@ pub fn table_identity(table: &TableName) -> String {
 /// Formats the differences as one line.
 #[must_use]
 pub fn summary(differences: &[Difference]) -> String {
-    let named = differences.iter().take(NAMED_MAX).map(ToString::to_string);
-    let named = named.collect::<Vec<_>>().join("; ");
-    match differences.len().saturating_sub(NAMED_MAX) {
+    listed(differences, NAMED_MAX, "; ")
+}
+
+/// Joins the first `count_max` items, and counts the rest.
+fn listed(items: &[impl fmt::Display], count_max: usize, separator: &str) -> String {
+    let named = items.iter().take(count_max).map(ToString::to_string);
+    let named = named.collect::<Vec<_>>().join(separator);
+    match items.len().saturating_sub(count_max) {
         0 => named,
-        more => format!("{named}; and {more} more"),
+        more => format!("{named}{separator}and {more} more"),
     }
 }
 

@@ -46,6 +46,8 @@ pub enum Topic {
     OfferedExtensions,
     /// Collation and character classification settings.
     Locale,
+    /// The database's encoding, as the name of the only item.
+    Encoding,
     /// Database-level settings and privileges, which are not part of any schema. The value is a
     /// hash.
     Settings,
@@ -107,12 +109,43 @@ impl Inventory {
         self.0.get(&(topic, name.to_owned())).map(String::as_str)
     }
 
+    fn differing_passwords(&self, other: &Self) -> Vec<String> {
+        let roles = self.of(Topic::Passwords).filter_map(|(role, hash)| {
+            let differs = other.get(Topic::Passwords, role)? != hash;
+            differs.then(|| role.to_owned())
+        });
+        roles.collect()
+    }
+
+    fn lossy_encodings(&self) -> Vec<String> {
+        let mut names = self.names(Topic::Encoding);
+        names.retain(|it| !LOSSLESS_ENCODINGS.contains(&it.as_str()));
+        names
+    }
+
+    /// Returns this database's encoding if `other` can store characters that it cannot.
+    fn narrower_encodings(&self, other: &Self) -> Vec<String> {
+        let mut names = self.names_not_in(other, Topic::Encoding);
+        names.retain(|it| it != "UTF8" && it != "SQL_ASCII");
+        names
+    }
+
+    /// Returns the setting that makes this server read-only, unless `other` has it too.
+    fn read_only_defaults(&self, other: &Self) -> Vec<String> {
+        let name = "default_transaction_read_only";
+        let is_on = |it: &Self| it.get(Topic::ServerSettings, name) == Some("on");
+        Vec::from_iter((is_on(self) && !is_on(other)).then(|| name.to_owned()))
+    }
+
     /// Counts the items of a topic.
     #[must_use]
     pub fn count(&self, topic: Topic) -> usize {
         self.of(topic).count()
     }
 }
+
+/// The encodings in which every valid text is known to survive the transfer.
+const LOSSLESS_ENCODINGS: [&str; 5] = ["UTF8", "SQL_ASCII", "LATIN1", "LATIN2", "LATIN9"];
 
 /// An error that blocks a switchover, or a warning about one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,10 +173,6 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         });
         changing.collect()
     };
-    let passwords = source.of(Topic::Passwords).filter_map(|(role, hash)| {
-        let differs = other.get(Topic::Passwords, role)? != hash;
-        differs.then(|| role.to_owned())
-    });
     let affected_by = |major, topic| match other.has_major(major) && !source.has_major(major) {
         true => source.names(topic),
         false => Vec::new(),
@@ -163,14 +192,18 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         (fence, "the source is already read-only", source.names(Topic::ReadOnly)),
         (fence, "in the source", source.names(Topic::Unfenceable)),
         (fence, "in the other database", other.names(Topic::Unfenceable)),
+        (fence, "the other server would stay read-only; turn this setting off there", other.read_only_defaults(source)),
         (missing, "missing on the other server", lacking(Topic::Used, Topic::Offered)),
         (differs, "extensions that will change", changing(Topic::Extensions, Topic::OfferedExtensions)),
         (differs, "the locale will change", changing(Topic::Locale, Topic::Locale)),
+        (differs, "text is transferred as UTF8, so bytes without a unique Unicode character cannot be copied from \
+                   this encoding", source.lossy_encodings()),
+        (differs, "after a cutover, replication back halts at any character that the old encoding lacks", source.narrower_encodings(other)),
         (differs, "missing or different in the other database (see --copy-settings)", lacking(Topic::Settings, Topic::Settings)),
         (differs, "missing or different on the other server (see --copy-roles)", lacking(Topic::Roles, Topic::Roles)),
         (differs, "only in the other database", other.names_not_in(source, Topic::Settings)),
         (differs, "only on the other server", other.names_not_in(source, Topic::Roles)),
-        (differs, "roles whose stored passwords differ", passwords.collect()),
+        (differs, "roles whose stored passwords differ", source.differing_passwords(other)),
         (differs, "server settings that will change", changing(Topic::ServerSettings, Topic::ServerSettings)),
         (differs, "the stream will include stored generated columns, because PostgreSQL 18 requires them for \
                    updates", affected_by(18, Topic::GeneratedIdentities)),
@@ -244,6 +277,31 @@ mod tests {
             ],
             [2, 1, 0, 1, 0]
         );
+    }
+
+    #[test]
+    fn a_lossy_encoding_and_a_changing_one_are_warnings() {
+        let database = |encoding| {
+            let mut inventory = Inventory::default();
+            inventory.add(Topic::Encoding, encoding, "");
+            inventory
+        };
+        for (from, to, count) in [
+            ("LATIN1", "LATIN1", 0),
+            ("LATIN1", "UTF8", 1),
+            ("UTF8", "LATIN1", 0),
+            ("SQL_ASCII", "UTF8", 0),
+            ("EUC_JP", "EUC_JP", 1),
+            ("WIN1252", "UTF8", 2),
+        ] {
+            let found = findings(&database(from), &database(to), false);
+            assert_eq!(found.len(), count, "{from} {to}");
+            assert!(
+                found
+                    .iter()
+                    .all(|(is_error, text)| !is_error && text.ends_with(from))
+            );
+        }
     }
 
     #[test]

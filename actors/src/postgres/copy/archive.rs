@@ -128,7 +128,7 @@ impl Archive {
         command.arg("--file=-").arg(&self.file);
         let mut script = run("pg_restore", command).await?;
         if name == "post-data" {
-            script = self.key_order.with_references(script);
+            script = self.key_order.with_references(&script);
         }
         let script = without_tablespaces(&standard_statements(&script), &self.missing_tablespaces);
         Ok(Section::of(with_column_order(script, templates), guarded))

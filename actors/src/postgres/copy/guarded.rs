@@ -1,16 +1,19 @@
 //! Restores the entries of an archive that can evaluate an owner's code as that owner.
 //!
 //! `guarded/entries.sql` finds those entries on the source, and `guarded/install.sql` has the temporary functions that
-//! run them. A schema without such entries is restored exactly as `pg_restore` prints it.
+//! run them. The replica's role runs all other entries.
 
 use pgcapture_engine::{
-    apply::initial_copy::{EntryKey, GuardedEntries, GuardedEntry, ObjectId, Step, steps},
+    apply::initial_copy::{
+        EntryKey, GuardedEntries, GuardedEntry, ObjectId, Step, not_null_lookalikes, steps,
+    },
     codes::initial_copy as codes,
 };
 
 use super::{CopyError, Plan, Target, code_entries::entries_sql};
 use crate::postgres::{
     Connection, PgError,
+    ddl::NOT_NULL_NAMES,
     guard::{self, replay_role::REPLAY_ROLE},
     quote_literal,
 };
@@ -43,6 +46,17 @@ pub(super) struct Statement {
 }
 
 impl Statement {
+    /// Returns the statement that renames the `NOT NULL` constraints whose names `script` needs, if it may need any.
+    fn freeing_constraint_names(script: &str) -> Option<Self> {
+        let names = Some(not_null_lookalikes(script)).filter(|it| !it.is_empty())?;
+        let names = quote_literal(&serde_json::json!(names).to_string());
+        let block = quote_literal(&NOT_NULL_NAMES.replace("/* names */", &names));
+        Some(Self {
+            sql: format!("DO {block}"),
+            label: "renaming a NOT NULL constraint".to_owned(),
+        })
+    }
+
     fn of_guard(sql: &str) -> Self {
         Self {
             sql: sql.to_owned(),
@@ -58,7 +72,8 @@ impl Section {
         let first = steps.iter().position(is_guarded);
         // The borrowed privileges must be returned before the archive's own grants, which follow all definitions.
         let last = steps.iter().rposition(is_guarded);
-        let mut statements = Vec::new();
+        let mut statements = Vec::from_iter(Statement::freeing_constraint_names(&script));
+        let is_verbatim = guarded.is_empty() && statements.is_empty();
         for (index, step) in steps.iter().enumerate() {
             if first == Some(index) {
                 statements.extend([guard::INSTALL, INSTALL].map(Statement::of_guard));
@@ -71,7 +86,7 @@ impl Section {
                 statements.push(Statement::of_guard(UNINSTALL));
             }
         }
-        let sql = match guarded.is_empty() {
+        let sql = match is_verbatim {
             true => script,
             false => Vec::from_iter(statements.iter().map(|it| it.sql.as_str())).join(";\n") + ";",
         };

@@ -1,9 +1,11 @@
 //! Plans how to refresh the source's populated materialized views in another database.
 
+use serde_json::{Value, json};
+
 use crate::postgres::{Connection, PgError, Row, quote_ident, quote_literal};
 
 /// Selects the populated materialized views and those that they read, directly or through plain
-/// views. Each view is listed after the views that it reads.
+/// views. Each view is listed after those, and otherwise in the order of creation.
 const VIEWS: &str = "WITH RECURSIVE reads (view, relation) AS (\
      SELECT oid, oid FROM pg_class WHERE relkind = 'm' \
      UNION SELECT view, refobjid FROM reads JOIN pg_rewrite r ON ev_class = relation AND ev_type = '1' \
@@ -12,7 +14,26 @@ const VIEWS: &str = "WITH RECURSIVE reads (view, relation) AS (\
      bool_and(c.relispopulated) AS reads_populated FROM reads \
      JOIN pg_class v ON v.oid = view JOIN pg_namespace n ON n.oid = v.relnamespace JOIN pg_class c ON c.oid = relation \
      WHERE view IN (SELECT relation FROM reads JOIN pg_class p ON p.oid = view WHERE p.relispopulated) \
-     GROUP BY 1, 2, 3 ORDER BY count(*), 1, 2";
+     GROUP BY 1, 2, 3 ORDER BY max(relation), count(*), 1, 2";
+
+/// A view that reads an unpopulated view waits for the next round. Each round must populate at least one view.
+const FIRST_REFRESH: &str = "DECLARE pending jsonb := /* views */; waiting jsonb; item jsonb; BEGIN
+    WHILE pending <> '[]' LOOP
+        waiting := '[]';
+        FOR item IN SELECT jsonb_array_elements(pending) LOOP
+            BEGIN
+                EXECUTE item ->> 'sql';
+            EXCEPTION WHEN OTHERS THEN
+                waiting := waiting || item;
+                IF SQLSTATE <> '55000' OR waiting = pending THEN
+                    RAISE 'materialized view % cannot be refreshed (%); on the source, correct it or refresh it \
+                        WITH NO DATA', item ->> 'name', SQLERRM USING ERRCODE = SQLSTATE;
+                END IF;
+            END;
+        END LOOP;
+        pending := waiting;
+    END LOOP;
+END";
 
 const SEARCH_PATH: &str = "SELECT substr(setting, length('search_path=') + 1) FROM pg_db_role_setting \
      JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting \
@@ -53,7 +74,7 @@ impl MaterializedView {
 /// The views to refresh.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refreshes {
-    /// In refresh order.
+    /// In the most likely refresh order. A view can read a later one through a function.
     pub views: Vec<MaterializedView>,
     search_path: String,
 }
@@ -73,23 +94,20 @@ impl Refreshes {
     /// Returns the statements that refresh one view. Its functions may rely on the `search_path` of the source
     /// database; they run as the view's owner.
     #[must_use]
-    pub fn statement(&self, view: &MaterializedView) -> String {
+    pub fn statement(&self, view: &str) -> String {
         format!(
-            "SELECT pg_catalog.set_config('search_path', {}, true); REFRESH MATERIALIZED VIEW {}; \
+            "SELECT pg_catalog.set_config('search_path', {}, true); REFRESH MATERIALIZED VIEW {view}; \
              SET LOCAL search_path = '';",
-            quote_literal(&self.search_path),
-            view.name
+            quote_literal(&self.search_path)
         )
     }
 
-    /// Like [`Self::statement`], for use in a longer script: an error names the view.
-    pub(super) fn statement_with_advice(&self, view: &MaterializedView) -> String {
-        let block = format!(
-            "BEGIN EXECUTE {}; EXCEPTION WHEN OTHERS THEN RAISE 'materialized view % cannot be refreshed (%); on the \
-             source, correct it or refresh it WITH NO DATA', {}, SQLERRM USING ERRCODE = SQLSTATE; END",
-            quote_literal(&self.statement(view)),
-            quote_literal(&view.name)
-        );
+    /// Returns a statement that populates the views of a new replica. An error names the view.
+    pub(super) fn first_refresh_sql(&self) -> String {
+        let readable = self.views.iter().filter(|view| view.reads_populated);
+        let views = readable.map(|it| json!({"name": it.name, "sql": self.statement(&it.name)}));
+        let views = quote_literal(&Value::from_iter(views).to_string());
+        let block = FIRST_REFRESH.replace("/* views */", &views);
         format!("DO {};", quote_literal(&block))
     }
 }

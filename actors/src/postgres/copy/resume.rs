@@ -23,7 +23,9 @@ use pgcapture_engine::{
 use super::{
     CopyError, CopyTable, Plan, Snapshot, Target, tables::locked_file, target::signature_text,
 };
-use crate::postgres::{Connection, PgError, quote_literal, read_guard::has_planned_code};
+use crate::postgres::{
+    Connection, PgError, guard::PORTABLE_TEXT, quote_literal, read_guard::has_planned_code,
+};
 
 /// Transaction IDs wrap around, so a row's age is meaningless after this many transactions.
 const TRANSACTIONS_MAX: u64 = 1 << 30;
@@ -174,7 +176,7 @@ async fn is_unchanged(
         return Ok(false);
     }
     let compared = async {
-        let lock = format!("SAVEPOINT piece; {}", table.lock_sql());
+        let lock = format!("SAVEPOINT piece; {PORTABLE_TEXT}; {}", table.lock_sql());
         let mut is_same = locked_file(&source.simple_query(&lock).await?)? == Some(note.file)
             && !has_planned_code(inspector, table.oid).await?;
         if is_same {

@@ -110,7 +110,11 @@ pub(in crate::postgres) async fn copy_pages(
     let selected = guarded_rows_sql(source, table, pages)
         .await
         .map_err(reading())?;
-    let begin = format!("{}; {}", snapshot.begin_sql(), table.lock_sql());
+    let begin = format!(
+        "{}; {PORTABLE_TEXT}; {}",
+        snapshot.begin_sql(),
+        table.lock_sql()
+    );
     let rows = source.query(&begin).await.map_err(reading())?;
     let Some(file) = locked_file(&rows).map_err(reading())? else {
         let text =
@@ -120,13 +124,11 @@ pub(in crate::postgres) async fn copy_pages(
     let staging = guard.map(|guard| staging_sql(guard, &table.columns));
     let (read, write) = match &staging {
         Some((before, _)) => {
-            source.query(PORTABLE_TEXT).await.map_err(reading())?;
             target.query(before).await.map_err(writing())?;
             (table.read_records_sql(&selected), COPY_TO_STAGE.to_owned())
         }
         None => {
             if table.is_text {
-                source.query(PORTABLE_TEXT).await.map_err(reading())?;
                 target.query(PORTABLE_TEXT).await.map_err(writing())?;
             }
             (table.read_sql(&selected), table.write_sql())

@@ -54,6 +54,7 @@ pub struct CopyTable {
     pub(super) columns: String,
     /// Copy in text format, because some binary values are valid only in the source database.
     pub(super) is_text: bool,
+    /// Its `money` constants are in the locale `C`.
     row_filter: Option<String>,
     /// The columns' `attnum` values, and how many attributes their types have lost. They reveal a column or
     /// an attribute that was dropped and re-added under the same name.
@@ -114,7 +115,8 @@ impl CopyTable {
         })
     }
 
-    /// Returns the `FROM` target and `WHERE` clause that select the rows of `pages`.
+    /// Returns the `FROM` target and `WHERE` clause that select the rows of `pages`. They must run
+    /// with `lc_monetary` set to `C`.
     pub(super) fn rows_sql(&self, pages: PageRange) -> String {
         let mut conditions = Vec::new();
         if pages.first > 0 {
@@ -249,7 +251,10 @@ impl Plan {
     ) -> Result<Vec<u32>, PgError> {
         let sql = heaps_sql(source.server_version());
         let mut roots = Vec::new();
-        for row in source.query(&sql, &[&publication]).await? {
+        source.batch_execute("SET lc_monetary = 'C'").await?;
+        let rows = source.query(&sql, &[&publication]).await;
+        let reset = source.batch_execute("RESET lc_monetary").await;
+        for row in rows.and_then(|rows| reset.map(|()| rows))? {
             // Match on the published name, as the change stream does.
             let schema: String = row.get("published_schema")?;
             let name: String = row.get("published_name")?;

@@ -9,7 +9,6 @@
 use std::collections::HashMap;
 
 use pgcapture_engine::{
-    apply::initial_copy::not_null_lookalikes,
     codes::initial_copy as codes,
     dump::TableName,
     lsn::Lsn,
@@ -24,7 +23,6 @@ use crate::postgres::{
         position::{self, Position, PositionError},
         readers::grant_to_owner_sql,
     },
-    ddl::NOT_NULL_NAMES,
     guard::{
         self,
         replay_role::{CLOSE_DEFINERS, transfer_ownership_sql},
@@ -73,15 +71,6 @@ pub(super) const SETTINGS: &str = "SET check_function_bodies = false; \
 #[derive(Debug)]
 pub struct Target {
     pub(super) connection: Connection,
-}
-
-/// Returns the statement that renames the `NOT NULL` constraints whose names `script` needs.
-pub(super) fn free_constraint_names_sql(script: &str) -> String {
-    let names = quote_literal(&serde_json::json!(not_null_lookalikes(script)).to_string());
-    format!(
-        "DO {}",
-        quote_literal(&NOT_NULL_NAMES.replace("/* names */", &names))
-    )
 }
 
 impl Target {
@@ -243,8 +232,7 @@ impl Target {
         position: &Position,
     ) -> Result<(), CopyError> {
         let sql = format!(
-            "{SETTINGS}BEGIN; {};\n{sql}\n; {}; {}; {CLEAR_PROGRESS}; COMMIT",
-            free_constraint_names_sql(sql),
+            "{SETTINGS}BEGIN;\n{sql}\n; {}; {}; {CLEAR_PROGRESS}; COMMIT",
             remember_new_hooks_sql(),
             position::write_sql(id, position)
         );

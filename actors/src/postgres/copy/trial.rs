@@ -3,11 +3,7 @@
 
 use pgcapture_engine::{apply::fallback::is_transient, codes::initial_copy as codes};
 
-use super::{
-    Archive, CopyError, Plan, Programs, Scope, Section, Target,
-    target::{SETTINGS, free_constraint_names_sql},
-    whole,
-};
+use super::{Archive, CopyError, Plan, Programs, Scope, Section, Target, target::SETTINGS, whole};
 use crate::postgres::{Config, Connection, PgError, Replication};
 
 /// The source's schema, ready for a trial restore.
@@ -60,8 +56,6 @@ impl TrialRestore {
         let restored = async {
             execute(&mut target, SETTINGS, "the session's settings").await?;
             restore(&mut target, &tables).await?;
-            let renames = free_constraint_names_sql(&indexes.sql);
-            execute(&mut target, &renames, "renaming a NOT NULL constraint").await?;
             restore(&mut target, &indexes).await
         };
         let restored = restored.await;

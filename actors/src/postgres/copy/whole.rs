@@ -173,11 +173,7 @@ impl Plan {
         }
         let views = Refreshes::read(source).await;
         let views = views.map_err(CopyError::on_source("list materialized views"))?;
-        let readable = views.views.iter().filter(|view| view.reads_populated);
-        let statements: String = readable
-            .map(|view| views.statement_with_advice(view))
-            .collect();
-        Ok(format!("RESET row_security; {statements}"))
+        Ok(format!("RESET row_security; {}", views.first_refresh_sql()))
     }
 }
 

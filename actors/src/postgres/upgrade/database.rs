@@ -10,7 +10,6 @@ use crate::postgres::{
     Config, Connection, Parameter, PgError, Replication,
     apply::position::{self, Position, PositionError},
     catalog,
-    copy::{Refreshes, superuser_code},
     history::switches,
 };
 
@@ -56,16 +55,6 @@ pub struct Database {
     pub(super) config: Config,
     /// Whether the role may set `session_replication_role`.
     pub(super) is_replica_role: bool,
-}
-
-/// A materialized view that is populated on the source but could not be refreshed in the other
-/// database.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FailedRefresh {
-    /// The view's name and the server's error.
-    pub text: String,
-    /// The view still has rows from an earlier refresh, so it can be queried.
-    pub has_rows: bool,
 }
 
 /// Disables the application's event triggers, which could reject or log our own DDL. `begin` and
@@ -253,40 +242,6 @@ impl Database {
             self.run("ROLLBACK").await?;
         }
         created
-    }
-
-    /// Refreshes the materialized views that are populated on the source, and returns those that
-    /// fail.
-    pub async fn refresh(&mut self, views: &Refreshes) -> Result<Vec<FailedRefresh>, PgError> {
-        let mut failed = Vec::new();
-        for view in &views.views {
-            let obstacle = superuser_code::refresh_obstacle(&mut self.connection, &view.name);
-            let reason = match obstacle.await? {
-                Some(reason) => reason,
-                None => match self.run_ddl(&views.statement(view)).await {
-                    Ok(()) => continue,
-                    Err(PgError::Server(error)) => error.to_string(),
-                    Err(error) => return Err(error),
-                },
-            };
-            // Ignore a failure of an unpopulated view. The views that read it will fail and be
-            // reported.
-            if view.is_populated {
-                let filled = "SELECT FROM pg_class WHERE oid = to_regclass($1) AND relispopulated";
-                failed.push(FailedRefresh {
-                    text: format!(
-                        "materialized view {} cannot be refreshed: {reason}",
-                        view.name
-                    ),
-                    has_rows: self.exists(filled, &[&view.name]).await?,
-                });
-            }
-        }
-        for view in views.views.iter().filter(|view| !view.is_populated) {
-            let empty = format!("REFRESH MATERIALIZED VIEW {} WITH NO DATA", view.name);
-            self.run_ddl(&empty).await?;
-        }
-        Ok(failed)
     }
 
     /// Analyzes the tables that have no statistics, so that the application's first queries get

@@ -1,5 +1,5 @@
-//! Finds grants that the initial copy cannot restore, because another version of an extension has
-//! other routines.
+//! Finds the objects and grants that the initial copy cannot restore, because a new installation of an extension
+//! has other members.
 
 use pgcapture_engine::tables::coverage::quote_ident;
 
@@ -13,27 +13,44 @@ const ROUTINES: &str = "WITH routines AS (SELECT extname, proacl IS DISTINCT FRO
      FROM pg_proc p JOIN pg_depend ON (classid, objid, deptype) = (p.tableoid, p.oid, 'e') \
      JOIN pg_extension e ON e.oid = refobjid LEFT JOIN pg_init_privs ON (classoid, objoid) = (p.tableoid, p.oid))";
 
-/// The result of [`Database::check_granted_routines`].
+/// The routines, relations and types of the extension `$1`. The names omit parameters, which new versions often add.
+const MEMBERS: &str = "SELECT DISTINCT format('%s %I of %I', \
+     (pg_identify_object(classid, objid, 0)).type, name, extname) FROM pg_extension e \
+     JOIN pg_depend ON (refclassid, refobjid, deptype) = (e.tableoid, e.oid, 'e') \
+     JOIN (SELECT tableoid, oid, proname FROM pg_proc UNION ALL SELECT tableoid, oid, relname FROM pg_class \
+         UNION ALL SELECT tableoid, oid, typname FROM pg_type t WHERE NOT EXISTS (\
+             SELECT FROM pg_depend WHERE (classid, objid, deptype) = (t.tableoid, t.oid, 'i'))\
+     ) members (classid, objid, name) USING (classid, objid) WHERE extname = $1 ORDER BY 1";
+
+/// The result of [`Database::check_extensions`].
 #[derive(Debug, Default)]
-pub struct GrantedRoutines {
-    pub missing: Vec<String>,
+pub struct ExtensionFindings {
+    /// The members that would not exist, for example because `ALTER EXTENSION` has added them.
+    pub missing_members: Vec<String>,
+    /// The routines that have their own privileges and would not exist.
+    pub missing_granted: Vec<String>,
     /// The extensions that could not be installed, each with the server's error.
     pub unchecked: Vec<(String, PgError)>,
 }
 
 impl Database {
-    /// Finds the routines of extensions that have their own privileges in `source` and would not
-    /// exist here. Each such extension is installed in a transaction that is rolled back.
-    pub async fn check_granted_routines(
+    /// Finds the members of the extensions of `source` that would not exist here. Each extension that
+    /// this server has is installed in a transaction that is rolled back.
+    pub async fn check_extensions(
         &mut self,
         source: &mut Self,
-    ) -> Result<GrantedRoutines, PgError> {
-        let extensions =
-            format!("{ROUTINES} SELECT DISTINCT extname FROM routines WHERE is_granted ORDER BY 1");
-        let all = format!("{ROUTINES} SELECT name FROM routines WHERE extname = $1");
-        let granted = format!("{all} AND is_granted ORDER BY 1");
-        let mut routines = GrantedRoutines::default();
-        for extension in source.column(&extensions, &[]).await? {
+    ) -> Result<ExtensionFindings, PgError> {
+        let available = self
+            .column("SELECT name FROM pg_available_extensions", &[])
+            .await?;
+        let used = "SELECT extname FROM pg_extension WHERE oid >= 16384 AND extname <> 'pgcapture' ORDER BY 1";
+        let mut extensions = source.column(used, &[]).await?;
+        extensions.retain(|it| available.contains(it));
+        let routines = format!("{ROUTINES} SELECT name FROM routines WHERE extname = $1");
+        let granted = format!("{routines} AND is_granted ORDER BY 1");
+        let all = format!("{routines} UNION ALL ({MEMBERS})");
+        let mut findings = ExtensionFindings::default();
+        for extension in extensions {
             let install = format!(
                 "BEGIN; CREATE SCHEMA pgcapture_trial; SET LOCAL search_path = pgcapture_trial, pg_temp; \
                  CREATE EXTENSION IF NOT EXISTS {} CASCADE",
@@ -46,15 +63,19 @@ impl Database {
             self.connection.batch_execute("ROLLBACK").await?;
             let offered = match offered {
                 Err(error @ PgError::Server(_)) => {
-                    routines.unchecked.push((extension, error));
+                    findings.unchecked.push((extension, error));
                     continue;
                 }
                 offered => offered?,
             };
-            let wanted = source.column(&granted, &[&extension]).await?;
-            let missing = wanted.into_iter().filter(|it| !offered.contains(it));
-            routines.missing.extend(missing);
+            for (query, missing) in [
+                (MEMBERS, &mut findings.missing_members),
+                (&granted, &mut findings.missing_granted),
+            ] {
+                let wanted = source.column(query, &[&extension]).await?;
+                missing.extend(wanted.into_iter().filter(|it| !offered.contains(it)));
+            }
         }
-        Ok(routines)
+        Ok(findings)
     }
 }

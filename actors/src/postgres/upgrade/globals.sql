@@ -53,6 +53,8 @@ facts (place, topic, name, value, new_role, setting, statement) AS (
         WHERE role IS NOT NULL OR name <> 'default_transaction_read_only'
     UNION ALL SELECT 7, 'setting', 'connection limit', datconnlimit::text, NULL, NULL,
         format('ALTER DATABASE %I CONNECTION LIMIT %s', database, datconnlimit) FROM target, this
+    UNION ALL SELECT 7, 'setting', 'IS_TEMPLATE', '', NULL, NULL,
+        format('ALTER DATABASE %I IS_TEMPLATE true', database) FROM target, this WHERE datistemplate
     UNION ALL SELECT 7, 'setting', 'comment', description, NULL, NULL,
         format('COMMENT ON DATABASE %I IS %L', database, description)
         FROM target, this, shobj_description(oid, 'pg_database') description WHERE oid >= 16384 AND description IS NOT NULL

@@ -10,6 +10,7 @@ use super::{
 use crate::postgres::{
     Connection, Parameter, PgError, Replication,
     catalog::{STAND_IN_SUFFIX, oid_columns_sql, spare_members, with_spares},
+    config::TargetSession,
 };
 
 /// The parameter that names the publication in the inventory queries.
@@ -64,8 +65,10 @@ const LOCALE: &str = "SELECT v.* FROM pg_database d, to_jsonb(d) j, LATERAL (VAL
      ('ICU rules', coalesce(j->>'daticurules', 'none'))) v (name, value) \
      WHERE datname = current_database() AND value IS NOT NULL";
 
+const ENCODING: &str = "SELECT getdatabaseencoding() AS name";
+
 /// Server settings that affect query results.
-const COMPARED_SETTINGS: [&str; 13] = [
+const COMPARED_SETTINGS: [&str; 14] = [
     "timezone",
     "datestyle",
     "intervalstyle",
@@ -76,6 +79,7 @@ const COMPARED_SETTINGS: [&str; 13] = [
     "lc_time",
     "max_prepared_transactions",
     "default_transaction_isolation",
+    "default_transaction_read_only",
     "standard_conforming_strings",
     "array_nulls",
     "xmloption",
@@ -88,6 +92,11 @@ const SERVER_SETTINGS: &str = "SELECT name, replace(reset_val, 'Etc/UTC', 'UTC')
      AND source IN ('default', 'configuration file', 'command line', 'environment variable') \
      UNION SELECT 'default tablespace', spcname FROM pg_database JOIN pg_tablespace t ON t.oid = dattablespace \
      WHERE datname = current_database()";
+
+/// Finds a read-only server whose database is writable only through its own setting, which a switchover resets.
+const OVERRIDDEN_READ_ONLY: &str = "SELECT FROM pg_settings s JOIN pg_file_settings f ON lower(f.name) = s.name \
+     WHERE CASE WHEN s.name = 'default_transaction_read_only' AND s.source = 'database' AND f.applied \
+     THEN f.setting::bool AND NOT s.reset_val::bool END";
 
 /// User mappings whose options the role cannot see, which `pg_dump` omits. The condition is copied
 /// from the `pg_user_mappings` view.
@@ -205,6 +214,7 @@ fn inventory_queries() -> Vec<(Topic, String)> {
         (Topic::Extensions, extensions.to_owned()),
         (Topic::OfferedExtensions, OFFERED_EXTENSIONS.to_owned()),
         (Topic::Locale, LOCALE.to_owned()),
+        (Topic::Encoding, ENCODING.to_owned()),
         (Topic::HiddenMappings, HIDDEN_MAPPINGS.to_owned()),
         (Topic::OtherReplication, replication),
         (Topic::ReadOnly, read_only),
@@ -241,8 +251,17 @@ impl Database {
     /// Uses another session, because this one overrides some of the settings.
     async fn add_server_settings(&self, inventory: &mut Inventory) -> Result<(), PgError> {
         let mut config = self.config.clone();
+        // A fenced database would not count as writable.
+        config.target = TargetSession::Primary;
         config.unpinned = &COMPARED_SETTINGS;
         let mut session = Connection::connect(&config, Replication::Off).await?;
+        let is_superuser = "SELECT current_setting('is_superuser')::bool";
+        if session.query_value::<bool>(is_superuser, &[]).await?
+            && !session.query(OVERRIDDEN_READ_ONLY, &[]).await?.is_empty()
+        {
+            let finding = "the server's default_transaction_read_only would apply after a switchover; turn it off";
+            inventory.add(Topic::Unfenceable, finding, "");
+        }
         for row in session
             .query(SERVER_SETTINGS, &[&COMPARED_SETTINGS.as_slice()])
             .await?

@@ -9,6 +9,7 @@ use super::{
 use crate::postgres::{
     PgError, catalog,
     ddl::{self, DdlRecorder},
+    guard::PORTABLE_TEXT,
     quote_ident, quote_literal,
 };
 
@@ -67,7 +68,7 @@ impl Database {
                 Some(spares) => format!("DROP PUBLICATION IF EXISTS {name}; {spares}"),
                 None => catalog::drop_publication_sql(&mut self.connection, publication).await?,
             };
-            sql = format!("{cleared}; {};", capture.statement);
+            sql = format!("{cleared}; {PORTABLE_TEXT}; {};", capture.statement);
         }
         // PostgreSQL 18 rejects UPDATE and DELETE if a replica identity has an unpublished
         // generated column. This also affects the applier, so change the setting in the same
@@ -108,7 +109,7 @@ fn publication_sql(version: u32, publication: &str) -> String {
         ),
     };
     format!(
-        "SET LOCAL quote_all_identifiers = on; \
+        "{PORTABLE_TEXT}; SET LOCAL quote_all_identifiers = on; \
          SELECT concat('CREATE PUBLICATION ', quote_ident(pubname), ' FOR ' || CASE \
          WHEN puballtables THEN concat('ALL TABLES', ' EXCEPT (' || tables || ')') \
          ELSE nullif(concat_ws(', ', tables, {schemas}), '') END, \

@@ -43,6 +43,8 @@ const COMPARISON_DELAY: Duration = Duration::from_millis(500);
 /// value.
 const LAG_TARGET_DIVISOR: u32 = 10;
 
+const HALT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 fn migrating() -> SourceError {
     let text = "the schemas cannot be compared while a migration changes or locks them";
     failure(&ABORTED, text)
@@ -279,10 +281,22 @@ impl Run {
         let mark = sides.from.mark().await?;
         let history = self.upgrades.state().history(&self.name).cloned();
         let mark = history.unwrap_or_default().position(mark);
-        Ok(sides
-            .to
-            .wait_applied(&sides.pair.replica.log_id(), mark)
-            .await?)
+        let log_id = sides.pair.replica.log_id();
+        tokio::select! {
+            applied = sides.to.wait_applied(&log_id, mark) => Ok(applied?),
+            error = self.until_halted(&sides.pair) => Err(error),
+        }
+    }
+
+    /// Waits until the replica has halted, and returns the error that ends the switchover.
+    async fn until_halted(&self, pair: &Pair) -> SourceError {
+        while self.upgrades.followers.status(&pair.replica).state != FollowerState::Halted {
+            sleep(HALT_POLL_INTERVAL).await;
+        }
+        failure(
+            &WRONG_STATE,
+            format!("replica {} is halted", pair.replica.name),
+        )
     }
 
     /// Runs the steps of the downtime. Returns the old source's last checkpoint and the start LSN

@@ -255,7 +255,7 @@ impl Upgrades {
             }
         }
         if is_new {
-            check_extension_grants(&mut plan, from, to).await?;
+            check_extensions(&mut plan, from, to).await?;
         }
         check_features(&mut plan, source, from, to, options.is_partial).await?;
         self.check_own(&mut plan, source);
@@ -312,25 +312,35 @@ impl Upgrades {
     }
 }
 
-async fn check_extension_grants(
+async fn check_extensions(
     plan: &mut SourcePlan,
     from: &mut Database,
     to: &mut Database,
 ) -> Result<(), SourceError> {
-    let routines = to.check_granted_routines(from).await?;
-    for (extension, error) in routines.unchecked {
+    let findings = to.check_extensions(from).await?;
+    for (extension, error) in findings.unchecked {
         let text = format!(
-            "cannot check the privileges on the routines of {extension}, because its trial installation failed: {error}"
+            "cannot check the members of {extension} and their privileges, because its trial installation failed: {error}"
         );
         let next =
             "in the new database, run CREATE EXTENSION with the source's SCHEMA, and plan again";
         let check = Check::with_code(CheckSeverity::Warning, &codes::MISSING, text);
         plan.checks.push(check.next(next));
     }
-    if !routines.missing.is_empty() {
+    if !findings.missing_members.is_empty() {
+        let text = format!(
+            "members of extensions that a new installation lacks, and that are not copied: {}",
+            listed(&findings.missing_members)
+        );
+        let next = "to have your own objects copied, detach them in the source with ALTER EXTENSION … DROP before \
+                    the upgrade starts; check that the application does not use the others";
+        let check = Check::with_code(CheckSeverity::Warning, &codes::NOT_REPLICATED, text);
+        plan.checks.push(check.next(next));
+    }
+    if !findings.missing_granted.is_empty() {
         let text = format!(
             "privileges cannot be copied, because the new version of their extension lacks these routines: {}",
-            listed(&routines.missing)
+            listed(&findings.missing_granted)
         );
         let next = "in the new database, run CREATE EXTENSION with the source's SCHEMA and VERSION, and update the \
                     extension after the upgrade; or revoke the privileges in the source until then";

@@ -48,7 +48,7 @@ impl Run {
         if sides.compared.as_ref() == Some(&fingerprints) {
             return Ok(true);
         }
-        let differences = match sides.differences().await {
+        let mut differences = match sides.differences().await {
             Err(error) if error.has_sqlstate("55P03") => return Ok(false),
             result => result?,
         };
@@ -64,6 +64,8 @@ impl Run {
             let is_accepted = |it: &Difference| {
                 it.is_minor() || is_partial && it.key.aspect.starts_with("security label")
             };
+            // The summary names only the first ones.
+            differences.sort_by_key(is_accepted);
             let text = format!("the schemas differ: {}", summary(&differences));
             if !options.accepts_differences && !differences.iter().all(is_accepted) {
                 return Err(failure(&SCHEMA_DIFFERS, text));

@@ -22,12 +22,14 @@ async fn unusual_keys_and_values_are_replicated() -> Result<()> {
          CREATE TYPE mood AS ENUM ('a', 'b'); CREATE DOMAIN feeling AS mood;
          CREATE TABLE by_enum (id feeling PRIMARY KEY, v int); INSERT INTO by_enum VALUES ('a'), ('b');
          CREATE TABLE nested (id int PRIMARY KEY, q tsquery[]);
+         CREATE TABLE vectors (id int PRIMARY KEY, a int2vector, b oidvector); INSERT INTO vectors VALUES (0, '', '');
          CREATE TABLE searches (id int PRIMARY KEY, q tsquery); INSERT INTO searches VALUES (0, '')"
     );
     let pair = Pair::of(&schema, "").await?;
     pair.follow("").await?;
     let changes = "UPDATE full_root SET id = 2; UPDATE by_index SET id = DEFAULT; UPDATE touched SET body = body; \
          UPDATE computed SET n = DEFAULT; UPDATE by_enum SET v = 1; INSERT INTO nested VALUES (1, ARRAY[''::tsquery]); \
+         INSERT INTO vectors VALUES (1, '', '1'), (2, '1 2', ''); \
          INSERT INTO searches SELECT g, repeat('a', g % 2)::tsquery FROM generate_series(1, 50) g";
     pair.harness.server.sql(changes).await?;
     pair.until_equal().await
@@ -58,17 +60,45 @@ async fn money_keeps_its_value_between_locales() -> Result<()> {
     let schema = "CREATE TYPE mood AS ENUM ('ok'); \
          CREATE TABLE t (id int PRIMARY KEY, moods mood[], price money DEFAULT '1234.50'); INSERT INTO t VALUES (1)";
     let pair = Pair::of(schema, "").await?;
-    let source = &pair.harness.server;
-    if source
-        .value("SELECT to_regcollation('\"de_DE.utf8\"') IS NULL")
-        .await?
-        == "t"
-    {
+    if !set_monetary_locale(&pair.harness.server, "de_DE.utf8").await? {
         return skip("needs the locale de_DE.utf8");
     }
-    source
-        .sql("ALTER DATABASE postgres SET lc_monetary = 'de_DE.utf8'")
-        .await?;
     pair.follow("").await?;
     pair.harness.node.run("replica verify r1").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_filter_on_money_selects_the_same_rows_in_every_locale() -> Result<()> {
+    let Some(setup) = Server::setup().with_major(15..)? else {
+        return Ok(());
+    };
+    let schema = "CREATE TYPE mood AS ENUM ('ok'); CREATE TABLE as_text (price money PRIMARY KEY, moods mood[]); \
+         CREATE TABLE as_binary (price money PRIMARY KEY); INSERT INTO as_binary VALUES ('5'), ('5000'); \
+         INSERT INTO as_text TABLE as_binary; \
+         CREATE PUBLICATION p FOR TABLE as_text WHERE (price > '1000'), as_binary WHERE (price > '1000')";
+    let pair = Pair::on(setup.clone(), setup, schema, "--publication p").await?;
+    // This locale prints `$ 1.000,00`, which the locale C rejects.
+    if !set_monetary_locale(&pair.harness.server, "es_AR.utf8").await? {
+        return skip("needs the locale es_AR.utf8");
+    }
+    pair.follow("").await?;
+    for table in ["as_text", "as_binary"] {
+        let sum = format!("SELECT sum(price::numeric) FROM {table}");
+        assert_eq!(pair.replica.value(&sum).await?, "5000.00", "{table}");
+    }
+    Ok(())
+}
+
+/// Returns false if the server lacks the locale.
+async fn set_monetary_locale(server: &Server, locale: &str) -> Result<bool> {
+    let is_missing = format!("SELECT to_regcollation('\"{locale}\"') IS NULL");
+    if server.value(&is_missing).await? == "t" {
+        return Ok(false);
+    }
+    server
+        .sql(&format!(
+            "ALTER DATABASE postgres SET lc_monetary = '{locale}'"
+        ))
+        .await?;
+    Ok(true)
 }

@@ -39,6 +39,30 @@ async fn changes_that_pg_dump_omits_are_named_until_they_are_repeated() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn objects_that_were_added_to_an_extension_are_named_until_they_are_detached() -> Result<()> {
+    let (harness, _new) = servers(Server::setup(), Server::setup().newer()).await?;
+    let members = "ALTER EXTENSION hstore ADD FUNCTION mine; ALTER EXTENSION hstore ADD VIEW v";
+    let schema = format!(
+        "{T}; CREATE EXTENSION hstore; CREATE FUNCTION mine() RETURNS int RETURN 1; CREATE VIEW v AS SELECT 1; {members}"
+    );
+    harness.captures(&schema, "").await?;
+    let plan = "upgrade plan shop --to $NEW";
+    harness
+        .node
+        .run(&format!(
+            "{plan} # not copied: function mine of hstore, view v of hstore"
+        ))
+        .await?;
+    harness.server.sql(&members.replace("ADD", "DROP")).await?;
+    let output = harness.node.run(plan).await?;
+    assert!(
+        !output.stdout.contains("members of extensions"),
+        "{output:?}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_grant_on_a_routine_that_the_new_extension_lacks_fails_the_plan() -> Result<()> {
     let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
     let node = &harness.node;

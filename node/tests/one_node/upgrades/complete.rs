@@ -205,7 +205,8 @@ async fn a_switchover_reports_foreign_keys_that_would_act_differently() -> Resul
     let schema = "CREATE TABLE users (id int PRIMARY KEY) PARTITION BY HASH (id); \
          CREATE TABLE users_1 PARTITION OF users FOR VALUES WITH (MODULUS 1, REMAINDER 0); \
          CREATE TABLE posts (id int PRIMARY KEY, owner int CONSTRAINT owner REFERENCES users ON DELETE CASCADE, \
-          editor int CONSTRAINT editor REFERENCES users); INSERT INTO users VALUES (1); INSERT INTO posts VALUES (1, 1, 1); \
+          editor int CONSTRAINT editor REFERENCES users INITIALLY DEFERRED); \
+         INSERT INTO users VALUES (1); INSERT INTO posts VALUES (1, 1, 1); \
          CREATE TABLE loose (id int PRIMARY KEY REFERENCES loose); ALTER TABLE loose DISABLE TRIGGER ALL; \
          CREATE TABLE t (id int PRIMARY KEY, n int); CREATE UNIQUE INDEX a ON t (n); CREATE UNIQUE INDEX b ON t (n)";
     harness.captures(schema, "").await?;
@@ -224,17 +225,18 @@ async fn a_switchover_reports_foreign_keys_that_would_act_differently() -> Resul
     };
     add_again("owner", "ON DELETE CASCADE").await?;
     let rejected = format!(
-        "upgrade cutover shop {LONG_DOWNTIME} # 1: PGC-U14 … foreign key order of table public.users_1: \
+        "upgrade cutover shop {LONG_DOWNTIME} # 1: PGC-U14 … the schemas differ: foreign key order of table public.users_1: \
          [owner on public.posts, editor on public.posts] in the source"
     );
     harness.node.run(&rejected).await?;
-    add_again("editor", "").await?;
+    add_again("editor", "INITIALLY DEFERRED").await?;
     let warned = format!(
         "upgrade cutover shop {LONG_DOWNTIME} # cutover, done … internal triggers of table public.loose: [disabled] \
          … referenced index of constraint t_id_fkey of table public.t: [public.b] in the source, [public.a]"
     );
     harness.node.run(&warned).await?;
-    new.sql("DELETE FROM users").await?;
+    new.sql("SET CONSTRAINTS ALL IMMEDIATE; DELETE FROM users")
+        .await?;
     Ok(())
 }
 

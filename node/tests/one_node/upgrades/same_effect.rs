@@ -7,7 +7,7 @@ use pgcapture_proto::admin::v1::SourceStatus;
 use super::{LONG_DOWNTIME, complete::servers};
 
 /// Starts the upgrade of a database with `schema`.
-async fn upgrading(schema: &str) -> Result<(Harness, Server)> {
+pub(super) async fn upgrading(schema: &str) -> Result<(Harness, Server)> {
     let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
     harness.captures(schema, "").await?;
     harness.node.run("upgrade start shop --to $NEW").await?;
@@ -15,7 +15,7 @@ async fn upgrading(schema: &str) -> Result<(Harness, Server)> {
 }
 
 /// Runs a cutover or a rollback, and compares the result of `query` on both servers.
-async fn assert_equal_after(
+pub(super) async fn assert_equal_after(
     command: &str,
     harness: &Harness,
     new: &Server,
@@ -61,14 +61,20 @@ async fn generated_index_names_are_the_same_as_on_the_source() -> Result<()> {
 async fn generated_constraint_names_do_not_depend_on_the_version() -> Result<()> {
     let schema = "CREATE TABLE p (id int PRIMARY KEY) PARTITION BY RANGE (id); CREATE TABLE p1 PARTITION OF p DEFAULT; \
          CREATE TABLE t (id int PRIMARY KEY, a int NOT NULL REFERENCES p, b int NOT NULL, c int NOT NULL, d int); \
-         ALTER TABLE t ADD CONSTRAINT t_a_not_null CHECK (a IS NOT NULL) NOT VALID";
+         ALTER TABLE t ADD CONSTRAINT t_a_not_null CHECK (a IS NOT NULL) NOT VALID; \
+         CREATE FUNCTION is_set(int) RETURNS bool IMMUTABLE LANGUAGE sql AS 'SELECT $1 IS NOT NULL'; \
+         CREATE TABLE u (id int PRIMARY KEY); ALTER TABLE u ADD CONSTRAINT u_id_not_null EXCLUDE (id WITH =) WHERE (is_set(id)); \
+         CREATE TABLE \"q\"\"x\" (n int PRIMARY KEY); \
+         CREATE ROLE author; ALTER FUNCTION is_set OWNER TO author; ALTER TABLE u OWNER TO author";
     let Some(old) = Server::setup().with_major(..18)? else {
         return Ok(());
     };
     let (harness, new) = servers(old, Server::setup().newer()).await?;
     harness.captures(schema, "").await?;
+    new.sql("CREATE ROLE author").await?;
     harness.node.run("upgrade start shop --to $NEW").await?;
     let migration = "ALTER TABLE t DROP CONSTRAINT IF EXISTS t_b_not_null; \
+         ALTER TABLE \"q\"\"x\" ADD CONSTRAINT \"q\"\"x_n_not_null\" CHECK (n > 0); \
          ALTER TABLE t ADD CONSTRAINT \"t_c_not_null\" CHECK (c IS NOT NULL) NOT VALID; \
          ALTER TABLE t ADD FOREIGN KEY (a) REFERENCES p ON DELETE CASCADE, ADD FOREIGN KEY (a) REFERENCES p ON UPDATE CASCADE";
     harness.server.sql(migration).await?;
@@ -162,4 +168,30 @@ async fn a_detached_partition_has_the_same_foreign_keys_on_each_major() -> Resul
     let detach = "ALTER TABLE t DETACH PARTITION first";
     harness.server.sql(detach).await?;
     assert_equal_after("cutover", &harness, &new, CONSTRAINTS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rewritten_statements_keep_their_names_and_literals() -> Result<()> {
+    let schema =
+        "CREATE TABLE a (a int PRIMARY KEY, b int); CREATE TABLE pg_temp_log (id int PRIMARY KEY);
+        CREATE TABLE p (f float8 PRIMARY KEY) PARTITION BY LIST (f);
+        CREATE TABLE p1 PARTITION OF p FOR VALUES IN (0.12345678901234566)";
+    let (harness, new) = upgrading(schema).await?;
+    let session = harness.server.session("postgres").await?;
+    for statement in [
+        "SET extra_float_digits = 0",
+        "CREATE TEMP TABLE b (a int, b float8 DEFAULT '0.12345678901234566'); CREATE TEMP TABLE c (c int)",
+        r#"CREATE TABLE notes ("(like c)" text PRIMARY KEY DEFAULT '(like c)' || $$, LIKE c)$$,
+           LIKE b INCLUDING DEFAULTS, LIKE c)"#,
+        "GRANT SELECT (a, b) ON a, b TO pg_monitor; GRANT INSERT ON TABLE pg_temp_log, c, a TO pg_monitor",
+        "CREATE TABLE pg_temperature AS SELECT 1 AS id; ALTER TABLE pg_temperature ADD PRIMARY KEY (id)",
+        "ALTER TABLE p DETACH PARTITION p1 CONCURRENTLY",
+        "SET standard_conforming_strings = off",
+        r"CREATE TABLE paths (at timestamptz PRIMARY KEY DEFAULT 'now', path text DEFAULT E'C:\\temp\\2020-01-01')",
+    ] {
+        session.sql(statement).await?;
+    }
+    let defaults = "SELECT string_agg(it, ' ' ORDER BY it) FROM pg_attrdef, pg_get_expr(adbin, adrelid) it \
+         WHERE adrelid IN ('notes'::regclass, 'paths'::regclass)";
+    assert_equal_after("cutover", &harness, &new, defaults).await
 }

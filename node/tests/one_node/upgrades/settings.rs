@@ -2,7 +2,7 @@
 
 use pgcapture_harness::{Result, Server};
 
-use super::complete::servers;
+use super::{complete::servers, same_effect::assert_equal_after};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_plan_names_differing_defaults_extra_access_and_roles_that_ignore_the_fence()
@@ -30,6 +30,34 @@ async fn the_plan_names_differing_defaults_extra_access_and_roles_that_ignore_th
     ] {
         assert!(report.contains(finding), "{finding}: {report}");
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_plan_rejects_a_server_that_would_stay_read_only() -> Result<()> {
+    let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
+    harness.captures(crate::T, "").await?;
+    harness
+        .server
+        .sql("ALTER DATABASE postgres IS_TEMPLATE true")
+        .await?;
+    new.sql("ALTER SYSTEM SET default_transaction_read_only = on")
+        .await?;
+    new.sql("SELECT pg_reload_conf()").await?;
+    new.until("SHOW default_transaction_read_only", "on")
+        .await?;
+    let plan = "upgrade plan shop --to $NEW # 3: 1 check(s) failed";
+    let report = harness.node.run(plan).await?.stdout;
+    for finding in ["would stay read-only", "IS_TEMPLATE"] {
+        assert!(report.contains(finding), "{finding}: {report}");
+    }
+
+    new.sql(
+        "BEGIN READ WRITE; ALTER DATABASE postgres SET default_transaction_read_only = off; COMMIT",
+    )
+    .await?;
+    let report = harness.node.run(plan).await?.stdout;
+    assert!(report.contains("would apply after"), "{report}");
     Ok(())
 }
 
@@ -69,4 +97,15 @@ async fn a_late_partition_is_fenced_and_a_long_reader_postpones_finish() -> Resu
     node.run("upgrade finish shop --yes").await?;
     assert_eq!(old.value("SELECT to_regnamespace('pgcapture')").await?, "");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn strict_plpgsql_checks_do_not_prevent_ddl_capture_or_replay() -> Result<()> {
+    let strict = || Server::setup().setting("plpgsql.extra_errors", "all");
+    let (harness, new) = servers(strict(), strict().newer()).await?;
+    harness.captures(crate::T, "--ddl require").await?;
+    harness.node.run("upgrade start shop --to $NEW").await?;
+    let migration = "CREATE TABLE late (id int PRIMARY KEY); INSERT INTO late VALUES (1); ALTER TABLE late ADD n int DEFAULT 2";
+    harness.server.sql(migration).await?;
+    assert_equal_after("cutover", &harness, &new, "SELECT n FROM late").await
 }

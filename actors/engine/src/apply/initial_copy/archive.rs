@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{dump::TableName, tables::coverage::quote_ident};
+use crate::dump::TableName;
 
 /// An object as `pg_depend` identifies it: its catalog's OID and its own OID.
 pub type ObjectId = (u32, u32);
@@ -106,45 +106,10 @@ pub(super) fn statements(script: &str) -> &str {
     end.and_then(|end| body.get(..end)).unwrap_or(body)
 }
 
-/// Rewrites a script to use the default tablespace instead of the tablespaces in `missing`.
-#[must_use]
-pub fn without_tablespaces(script: &str, missing: &[String]) -> String {
-    let spellings = missing.iter().flat_map(|it| [it.clone(), quote_ident(it)]);
-    spellings.fold(script.to_owned(), |script, name| {
-        let set = format!("\nSET default_tablespace = {name};\n");
-        script.replace(&set, "\nSET default_tablespace = '';\n")
-    })
-}
-
-/// Returns the table and the name of each constraint that a script adds under a name that PostgreSQL 18
-/// may have generated for a `NOT NULL`. The table is as written in SQL.
-#[must_use]
-pub fn not_null_lookalikes(script: &str) -> Vec<(&str, &str)> {
-    let pairs = script.lines().zip(script.lines().skip(1));
-    let found = pairs.filter_map(|(first, second)| {
-        let table = first.strip_prefix("ALTER TABLE ")?;
-        let (name, _) = second
-            .strip_prefix("    ADD CONSTRAINT \"")?
-            .split_once("\" ")?;
-        let table = table.strip_prefix("ONLY ").unwrap_or(table);
-        name.contains("_not_null").then_some((table, name))
-    });
-    found.collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn constraints_named_like_a_not_null_are_found() {
-        let script = "ALTER TABLE ONLY \"s\".\"t\"\n    ADD CONSTRAINT \"t_pkey\" PRIMARY KEY (\"id\");\n\
-                      ALTER TABLE \"s\".\"t\"\n    ADD CONSTRAINT \"t_a_not_null\" CHECK (true) NOT VALID;\n";
-        assert_eq!(
-            not_null_lookalikes(script),
-            [("\"s\".\"t\"", "t_a_not_null")]
-        );
-    }
+    use crate::apply::initial_copy::without_tablespaces;
 
     const LIST: &str = "\
 ;

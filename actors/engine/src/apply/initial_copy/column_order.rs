@@ -7,7 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::apply::ddl::{Kind, Tokens, split};
+use super::script::{rewritten, split_name};
+use crate::apply::ddl::Tokens;
 
 /// A table that exists only while another table is created.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,27 +29,21 @@ pub fn with_column_order(script: String, templates: &ColumnTemplates) -> String 
     if templates.is_empty() {
         return script;
     }
-    let statements = split(&script).into_iter();
-    let statements =
-        statements.map(|text| with_template(text, templates).unwrap_or_else(|| text.to_owned()));
-    Vec::from_iter(statements).join(";")
+    rewritten(&script, |statement| with_template(statement, templates))
 }
 
-/// Returns `None` unless `text` creates a table that has a template.
-fn with_template(text: &str, templates: &ColumnTemplates) -> Option<String> {
-    let comments = Tokens(text).take_while(|token| token.kind == Kind::Space);
-    let (heading, statement) = text.split_at_checked(comments.map(|it| it.text.len()).sum())?;
+/// Returns `None` unless `statement` creates a table that has a template.
+fn with_template(statement: &str, templates: &ColumnTemplates) -> Option<String> {
     let kinds = ["TABLE ", "UNLOGGED TABLE ", "FOREIGN TABLE "];
     let created = statement.strip_prefix("CREATE ")?;
     let named = kinds.iter().find_map(|kind| created.strip_prefix(kind))?;
-    let table = Tokens(named).take_while(|token| token.kind != Kind::Space);
-    let table: String = table.map(|token| token.text).collect();
-    let ColumnTemplate { name, definition } = templates.get(&table)?;
+    let (table, _) = split_name(named);
+    let ColumnTemplate { name, definition } = templates.get(table)?;
     let columns = Tokens(statement).take_while(|token| token.text != "INHERITS");
     let (columns, rest) = statement.split_at_checked(columns.map(|it| it.text.len()).sum())?;
     let parents = rest.strip_prefix("INHERITS (")?;
     Some(format!(
-        "{heading}{definition};\n{columns}INHERITS ({name}, {parents};\n\
+        "{definition};\n{columns}INHERITS ({name}, {parents};\n\
          ALTER TABLE {table} NO INHERIT {name};\nDROP TABLE {name}"
     ))
 }

@@ -6,7 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use super::archive::{ObjectId, entry};
+use super::{
+    archive::{ObjectId, entry},
+    script::{AddedConstraint, rewritten},
+};
 use crate::{
     dump::TableName,
     tables::coverage::{quote_ident, sql_name},
@@ -61,23 +64,20 @@ impl KeyOrder {
     /// Removes the referenced columns of each of `references` from a script. Without them, a foreign key
     /// uses the primary key.
     #[must_use]
-    pub fn with_references(&self, mut script: String) -> String {
-        for reference in &self.references {
-            let (table, name) = (sql_name(&reference.table), quote_ident(&reference.name));
-            let start = format!(" {table}\n    ADD CONSTRAINT {name} FOREIGN KEY ");
-            let Some((before, rest)) = script.split_once(&start) else {
-                continue;
-            };
-            let definition = rest.split_once(";\n").map_or(rest, |(it, _)| it);
+    pub fn with_references(&self, script: &str) -> String {
+        let references = self.references.iter();
+        let references: BTreeMap<_, _> = references
+            .map(|it| ([sql_name(&it.table), quote_ident(&it.name)], it))
+            .collect();
+        rewritten(script, |statement| {
+            let added = AddedConstraint::parse(statement)?;
+            let reference = references.get(&[added.table, added.name].map(str::to_owned))?;
             let columns = Vec::from_iter(reference.key_columns.iter().map(|it| quote_ident(it)));
             // Only this list directly follows a quoted name.
             let list = format!("\"({})", columns.join(", "));
-            if let Some(offset) = definition.find(&list) {
-                let at = before.len() + start.len() + offset;
-                script.replace_range(at..at + list.len(), "\"");
-            }
-        }
-        script
+            let start = statement.strip_suffix(added.definition)?;
+            Some([start, &added.definition.replacen(&list, "\"", 1)].concat())
+        })
     }
 }
 
@@ -129,7 +129,8 @@ mod tests {
             }],
         };
         let [a, b, c] = ["a", "b", "c"].map(|table| add(table, "(\"id\")"));
-        let script = order.with_references(format!("{a}{b}{c}"));
-        assert_eq!(script, [a, add("b", ""), c].concat());
+        let comment = format!("COMMENT ON INDEX i IS '{b}';\n");
+        let script = order.with_references(&format!("{comment}{a}{b}{c}"));
+        assert_eq!(script, [comment, a, add("b", ""), c].concat());
     }
 }

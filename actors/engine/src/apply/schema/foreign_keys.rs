@@ -1,8 +1,10 @@
 //! Finds foreign keys that act in another order on the replica, where that can change a result.
 //!
 //! PostgreSQL runs the actions of a table's foreign keys in the order of their creation. The actions
-//! that those cause come afterwards, level by level. The order of two keys therefore matters only if
-//! they reach the same table on the same level, and treat its rows differently.
+//! that those cause come afterwards, level by level. Two keys therefore conflict if they reach the same
+//! table on the same level, and either only one deletes its rows, or one updates a column of the other.
+//!
+//! An order that matters only through a `CHECK` constraint or a user's trigger is not detected.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,0 +1,118 @@
+//! Reads and rewrites the statements of a `pg_restore` script.
+//!
+//! The script is tokenized, because a name, a literal or a function body can contain text that looks like a statement.
+
+use crate::apply::ddl::{Kind, Tokens, split};
+
+/// Splits a text into its leading comments and its statement.
+fn split_heading(text: &str) -> (&str, &str) {
+    let comments = Tokens(text).take_while(|token| token.kind == Kind::Space);
+    text.split_at(comments.map(|it| it.text.len()).sum())
+}
+
+/// Splits a text after its first name, which may be quoted and qualified.
+pub(super) fn split_name(text: &str) -> (&str, &str) {
+    let name = Tokens(text).take_while(|token| token.kind != Kind::Space);
+    text.split_at(name.map(|it| it.text.len()).sum())
+}
+
+/// Replaces each statement for which `replacement` returns a text. Keeps the comments before it.
+pub(super) fn rewritten(script: &str, replacement: impl Fn(&str) -> Option<String>) -> String {
+    let texts = split(script).into_iter().map(|text| {
+        let (heading, statement) = split_heading(text);
+        [
+            heading,
+            replacement(statement).as_deref().unwrap_or(statement),
+        ]
+        .concat()
+    });
+    Vec::from_iter(texts).join(";")
+}
+
+/// Returns the name that an identifier of `pg_dump` stands for.
+fn unquoted(identifier: &str) -> String {
+    let inner = identifier
+        .strip_prefix('"')
+        .and_then(|it| it.strip_suffix('"'));
+    inner.unwrap_or(identifier).replace("\"\"", "\"")
+}
+
+/// The parts of `ALTER TABLE … ADD CONSTRAINT`, as written in SQL.
+pub(super) struct AddedConstraint<'a> {
+    pub(super) table: &'a str,
+    pub(super) name: &'a str,
+    /// The rest of the statement.
+    pub(super) definition: &'a str,
+}
+
+impl<'a> AddedConstraint<'a> {
+    pub(super) fn parse(statement: &'a str) -> Option<Self> {
+        let rest = statement.strip_prefix("ALTER TABLE ")?;
+        let (table, rest) = split_name(rest.strip_prefix("ONLY ").unwrap_or(rest));
+        let (name, definition) = split_name(rest.trim_start().strip_prefix("ADD CONSTRAINT ")?);
+        Some(Self {
+            table,
+            name,
+            definition,
+        })
+    }
+}
+
+/// Rewrites a script to use the default tablespace instead of the tablespaces in `missing`.
+#[must_use]
+pub fn without_tablespaces(script: &str, missing: &[String]) -> String {
+    const SET: &str = "SET default_tablespace = ";
+    rewritten(script, |statement| {
+        let name = unquoted(statement.strip_prefix(SET)?);
+        missing.contains(&name).then(|| format!("{SET}''"))
+    })
+}
+
+/// Returns the table and the name of each constraint that a script adds under a name that PostgreSQL 18
+/// may have generated for a `NOT NULL`. The table is as written in SQL.
+#[must_use]
+pub fn not_null_lookalikes(script: &str) -> Vec<(&str, String)> {
+    let statements = split(script).into_iter().map(|it| split_heading(it).1);
+    let added = statements.filter_map(AddedConstraint::parse);
+    let found = added.filter(|it| it.name.contains("_not_null"));
+    found.map(|it| (it.table, unquoted(it.name))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn constraints_named_like_a_not_null_are_found() {
+        let add = |table: &str, name: &str| {
+            format!(
+                "\n-- Name: x; Type: y\nALTER TABLE {table}\n    ADD CONSTRAINT {name} CHECK (true);\n"
+            )
+        };
+        let script = [
+            add(r#"ONLY "s"."t""#, r#""t_pkey""#),
+            add(r#""s"."t""#, r#""t_a_not_null""#),
+            format!("COMMENT ON SCHEMA s IS '{}';", add("u", r#""u_not_null""#)),
+            add("ONLY \"s\".\"a\nb\"", "\"a\nb_\"\" _not_null\""),
+        ];
+        let expected = [
+            (r#""s"."t""#, "t_a_not_null"),
+            ("\"s\".\"a\nb\"", "a\nb_\" _not_null"),
+        ];
+        let expected = expected.map(|(table, name)| (table, name.to_owned()));
+        assert_eq!(not_null_lookalikes(&script.concat()), expected);
+    }
+
+    #[test]
+    fn a_missing_tablespace_is_replaced_only_in_the_scripts_own_statements() {
+        let set = |name: &str| format!("\nSET default_tablespace = {name};\n");
+        let kept = format!(
+            "CREATE FUNCTION f() AS $$BEGIN{0}END$$; COMMENT ON SCHEMA s IS '{0}';{1}",
+            set("fast"),
+            set("\"slow\"")
+        );
+        let script = [kept.clone(), set("fast"), set("\"fast\"")].concat();
+        let expected = [kept, set("''"), set("''")].concat();
+        assert_eq!(without_tablespaces(&script, &["fast".to_owned()]), expected);
+    }
+}

@@ -1,0 +1,75 @@
+//! Refreshes the materialized views of the database that is about to become the source.
+//!
+//! The catalog does not record what a function with a string body reads. The locks of a refresh show it.
+
+use pgcapture_engine::apply::refresh_order::{Outcome, RefreshOrder};
+
+use super::database::Database;
+use crate::postgres::{
+    PgError,
+    copy::{MaterializedView, Refreshes, superuser_code},
+    quote_ident,
+};
+
+const LOCKED_VIEWS: &str = "SELECT nspname AS schema, relname AS view FROM pg_catalog.pg_locks \
+     JOIN pg_catalog.pg_class c ON c.oid = relation JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace \
+     WHERE pid = pg_backend_pid() AND relkind = 'm'";
+
+/// A materialized view that is populated on the source but could not be refreshed in the other
+/// database.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FailedRefresh {
+    /// The view's name and the server's error.
+    pub text: String,
+    /// The view still has rows from an earlier refresh, so it can be queried.
+    pub has_rows: bool,
+}
+
+impl Database {
+    /// Refreshes the materialized views that are populated on the source, and returns those that
+    /// fail.
+    pub async fn refresh(&mut self, views: &Refreshes) -> Result<Vec<FailedRefresh>, PgError> {
+        let mut order = RefreshOrder::new(views.views.iter().map(|it| it.name.as_str()));
+        while let Some(view) = order.next_view() {
+            order.record(self.refresh_view(views, view).await?);
+        }
+        let mut failed = Vec::new();
+        for MaterializedView {
+            name, is_populated, ..
+        } in &views.views
+        {
+            if !is_populated {
+                // If this view has failed, so have the views that read it.
+                self.run_ddl(&format!("REFRESH MATERIALIZED VIEW {name} WITH NO DATA"))
+                    .await?;
+            } else if let Some(reason) = order.failure(name) {
+                let filled = "SELECT FROM pg_class WHERE oid = to_regclass($1) AND relispopulated";
+                failed.push(FailedRefresh {
+                    text: format!("materialized view {name} cannot be refreshed: {reason}"),
+                    has_rows: self.exists(filled, &[name]).await?,
+                });
+            }
+        }
+        Ok(failed)
+    }
+
+    async fn refresh_view(&mut self, views: &Refreshes, view: &str) -> Result<Outcome, PgError> {
+        if let Some(reason) = superuser_code::refresh_obstacle(&mut self.connection, view).await? {
+            return Ok(Outcome::Failed(reason));
+        }
+        let sql = self
+            .mute()
+            .await?
+            .around(&(views.statement(view) + LOCKED_VIEWS));
+        let rows = match self.connection.simple_query(&sql).await {
+            Err(PgError::Server(error)) => return Ok(Outcome::Failed(error.to_string())),
+            rows => rows?,
+        };
+        let mut read = Vec::new();
+        for row in rows.iter().filter(|it| it.has("view")) {
+            let (schema, name): (String, String) = (row.get("schema")?, row.get("view")?);
+            read.push(format!("{}.{}", quote_ident(&schema), quote_ident(&name)));
+        }
+        Ok(Outcome::Read(read))
+    }
+}
