@@ -4,16 +4,16 @@ use serde_json::{Value, json};
 
 use crate::postgres::{Connection, PgError, Row, quote_ident, quote_literal};
 
-/// Selects the populated materialized views and those that they read, directly or through plain
-/// views. Each view is listed after those, and otherwise in the order of creation.
+/// Selects the materialized views. Each is listed after those that it reads, directly or through plain
+/// views, and otherwise in the order of creation.
 const VIEWS: &str = "WITH RECURSIVE reads (view, relation) AS (\
      SELECT oid, oid FROM pg_class WHERE relkind = 'm' \
      UNION SELECT view, refobjid FROM reads JOIN pg_rewrite r ON ev_class = relation AND ev_type = '1' \
      JOIN pg_depend ON classid = r.tableoid AND objid = r.oid AND refclassid = 'pg_class'::regclass) \
      SELECT nspname AS schema, v.relname AS name, v.relispopulated AS is_populated, \
-     bool_and(c.relispopulated) AS reads_populated FROM reads \
+     bool_and(c.relispopulated) AS reads_populated, \
+     bool_or(view IN (SELECT relation FROM reads JOIN pg_class p ON p.oid = view WHERE p.relispopulated)) AS is_needed FROM reads \
      JOIN pg_class v ON v.oid = view JOIN pg_namespace n ON n.oid = v.relnamespace JOIN pg_class c ON c.oid = relation \
-     WHERE view IN (SELECT relation FROM reads JOIN pg_class p ON p.oid = view WHERE p.relispopulated) \
      GROUP BY 1, 2, 3 ORDER BY max(relation), count(*), 1, 2";
 
 /// A view that reads an unpopulated view waits for the next round. Each round must populate at least one view.
@@ -54,8 +54,9 @@ pub(in crate::postgres) async fn database_search_path(
 pub struct MaterializedView {
     /// The quoted, schema-qualified name.
     pub name: String,
-    /// False for a view that is listed only because a populated one reads it.
     pub is_populated: bool,
+    /// True if this view or a view that reads it is populated.
+    pub is_needed: bool,
     /// True if this view and every view that it reads are populated.
     pub reads_populated: bool,
 }
@@ -66,6 +67,7 @@ impl MaterializedView {
         Ok(Self {
             name: format!("{}.{}", quote_ident(&schema), quote_ident(&name)),
             is_populated: row.get("is_populated")?,
+            is_needed: row.get("is_needed")?,
             reads_populated: row.get("reads_populated")?,
         })
     }

@@ -27,9 +27,10 @@ pub struct FailedRefresh {
 
 impl Database {
     /// Refreshes the materialized views that are populated on the source, and returns those that
-    /// fail.
+    /// fail. Leaves the others unpopulated.
     pub async fn refresh(&mut self, views: &Refreshes) -> Result<Vec<FailedRefresh>, PgError> {
-        let mut order = RefreshOrder::new(views.views.iter().map(|it| it.name.as_str()));
+        let needed = views.views.iter().filter(|it| it.is_needed);
+        let mut order = RefreshOrder::new(needed.map(|it| it.name.as_str()));
         while let Some(view) = order.next_view() {
             order.record(self.refresh_view(views, view).await?);
         }
@@ -38,12 +39,14 @@ impl Database {
             name, is_populated, ..
         } in &views.views
         {
+            let filled = "SELECT FROM pg_class WHERE oid = to_regclass($1) AND relispopulated";
             if !is_populated {
                 // If this view has failed, so have the views that read it.
-                self.run_ddl(&format!("REFRESH MATERIALIZED VIEW {name} WITH NO DATA"))
-                    .await?;
+                if self.exists(filled, &[name]).await? {
+                    self.run_ddl(&format!("REFRESH MATERIALIZED VIEW {name} WITH NO DATA"))
+                        .await?;
+                }
             } else if let Some(reason) = order.failure(name) {
-                let filled = "SELECT FROM pg_class WHERE oid = to_regclass($1) AND relispopulated";
                 failed.push(FailedRefresh {
                     text: format!("materialized view {name} cannot be refreshed: {reason}"),
                     has_rows: self.exists(filled, &[name]).await?,
