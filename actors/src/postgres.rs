@@ -25,6 +25,7 @@ pub mod ddl;
 pub mod doctor;
 pub mod dump;
 mod error;
+mod former_source;
 mod guard;
 pub mod history;
 pub(crate) mod old_rows;

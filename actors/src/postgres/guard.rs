@@ -262,11 +262,20 @@ pub(super) async fn drops(connection: &mut Connection) -> Result<Vec<String>, Pg
     connection.query_column(DROPS, &[]).await
 }
 
-/// Returns a statement that deletes the rows of a table without partitions.
-pub(super) fn delete_sql(guard: Option<&Guard>, name: &TableName) -> String {
-    match guard {
-        Some(guard) => guard.run_sql(&format!("DELETE FROM ONLY {}", guard.relation)),
-        None => format!("DELETE FROM ONLY {}", sql_name(name)),
+/// Returns the SQL that deletes the rows of a table without partitions, or only those that match a
+/// publication's row filter.
+pub(super) fn delete_sql(guard: Option<&Guard>, name: &TableName, filter: Option<&str>) -> String {
+    let condition = filter.unwrap_or("true");
+    let delete = match guard {
+        Some(guard) => guard.run_sql(&format!(
+            "DELETE FROM ONLY {} WHERE {condition}",
+            guard.relation
+        )),
+        None => format!("DELETE FROM ONLY {} WHERE {condition}", sql_name(name)),
+    };
+    match filter {
+        Some(_) => format!("{PORTABLE_TEXT}; {delete}; SET LOCAL lc_monetary TO DEFAULT"),
+        None => delete,
     }
 }
 

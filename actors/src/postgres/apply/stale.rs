@@ -16,6 +16,7 @@ use super::{Session, views::mark_readers_sql};
 use crate::postgres::{
     Config, Connection, PgError, Row,
     copy::{ALL_PAGES, CopyError, CopyTable, Plan, Snapshot, copy_pages, database_search_path},
+    former_source::{FORMER_PUBLICATION, is_former_source},
     guard::{UNSAFE, delete_sql},
 };
 
@@ -155,18 +156,23 @@ impl Session {
     }
 
     /// Deletes the rows of all stale tables and marks the tables as due for copying. No trigger or
-    /// rule may be muted when this is called.
+    /// rule may be muted when this is called. A former source keeps the rows of its partially published tables.
     pub(crate) async fn empty_stale_tables(&mut self) -> Result<(), PgError> {
-        let stale = "SELECT nspname, relname FROM pgcapture.stale_tables JOIN pg_class c ON c.oid = relid \
-                     JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'r'";
+        let stale = format!(
+            "SELECT nspname, relname FROM pgcapture.stale_tables JOIN pg_class c ON c.oid = relid \
+             JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'r' AND NOT EXISTS (\
+              SELECT FROM pg_publication_rel p JOIN pg_publication b ON b.oid = prpubid AND pubname = {FORMER_PUBLICATION} \
+              WHERE prrelid IN (SELECT c.oid UNION SELECT pg_partition_ancestors(c.oid)) \
+              AND coalesce(to_jsonb(p) ->> 'prqual', to_jsonb(p) ->> 'prattrs') IS NOT NULL)"
+        );
         let mut muting = self.muting.clone();
         let mark = "UPDATE pgcapture.stale_tables SET is_due = true FROM pg_class c WHERE c.oid = relid AND relkind <> 'm'";
         let mut statements = vec![mark.to_owned()];
-        for row in self.connection.query(stale, &[]).await? {
+        for row in self.connection.query(&stale, &[]).await? {
             let name = table_name(&row)?;
             let guard = self.prepare_guard(&name, |_| false).await?.guard;
             statements.extend(muting.before_write(&name.schema, &name.table));
-            statements.push(delete_sql(guard.as_ref(), &name));
+            statements.push(delete_sql(guard.as_ref(), &name, None));
         }
         statements.extend(muting.restore());
         self.run_all(&statements).await
@@ -232,6 +238,7 @@ impl Session {
             let table = &table
                 .for_replica(&mut from.source, &mut self.connection)
                 .await?;
+            let filter = self.replaced_rows(table, relid).await?;
             self.connection
                 .batch_execute("BEGIN")
                 .await
@@ -247,7 +254,7 @@ impl Session {
             }
             // Use DELETE, not TRUNCATE: concurrent readers must still see the old rows, and other
             // tables may reference this one.
-            statements.push(delete_sql(guard.as_ref(), &name));
+            statements.push(delete_sql(guard.as_ref(), &name, filter));
             statements.push(format!(
                 "DELETE FROM pgcapture.stale_tables WHERE relid = {relid}"
             ));
@@ -272,6 +279,36 @@ impl Session {
         }
         let refreshed = self.refresh_due_views(&from.search_path).await;
         refreshed.map_err(CopyError::on_target("refresh a materialized view"))
+    }
+
+    /// Returns the filter for the rows that a recopy may replace, or `None` for all rows. Fails if a former source
+    /// would lose the values of an unpublished column.
+    async fn replaced_rows<'a>(
+        &mut self,
+        table: &'a CopyTable,
+        relid: u32,
+    ) -> Result<Option<&'a str>, CopyError> {
+        let failed = || CopyError::on_target("look for unpublished columns");
+        if !is_former_source(&mut self.connection)
+            .await
+            .map_err(failed())?
+        {
+            return Ok(None);
+        }
+        let sql = "SELECT attname FROM pg_attribute \
+             WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum";
+        let columns = self.connection.query_column::<String>(sql, &[&relid]).await;
+        match columns.map_err(failed())?.iter().find(|it| table.omits(it)) {
+            None => Ok(table.row_filter.as_deref()),
+            Some(column) => Err(CopyError::Check {
+                error_code: &RECOPY_REJECTED,
+                what: format!(
+                    "a recopy of {} would lose the values of column {column}, which the source does not publish; \
+                     copy them to the source and publish the column, or drop it on the replica",
+                    table.name
+                ),
+            }),
+        }
     }
 
     /// Drops the `NOT VALID` constraints of all domains, and returns the statements to pass to

@@ -55,7 +55,7 @@ pub struct CopyTable {
     /// Copy in text format, because some binary values are valid only in the source database.
     pub(super) is_text: bool,
     /// Its `money` constants are in the locale `C`.
-    row_filter: Option<String>,
+    pub(in crate::postgres) row_filter: Option<String>,
     /// The columns' `attnum` values, and how many attributes their types have lost. They reveal a column or
     /// an attribute that was dropped and re-added under the same name.
     attnums: String,

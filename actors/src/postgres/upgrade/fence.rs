@@ -11,7 +11,7 @@ use pgcapture_engine::codes::upgrade as codes;
 use tokio::time::{Instant, sleep};
 
 use super::database::{Database, POLL_INTERVAL, RELATIONS};
-use crate::postgres::{PgError, quote_ident};
+use crate::postgres::{PgError, former_source, quote_ident};
 
 /// Grace period for write transactions to commit. A client that is terminated during its commit
 /// does not learn the outcome.
@@ -51,6 +51,12 @@ impl Database {
         );
         self.create_pgcapture_objects(&function, None).await?;
         self.add_missing_fence_triggers().await
+    }
+
+    /// Protects the data outside `publication` for the time when this source is the replica. Call it after
+    /// [`Self::install_fence_triggers`].
+    pub async fn protect_unpublished(&mut self, publication: &str) -> Result<(), PgError> {
+        self.run_ddl(&former_source::mark_sql(publication)).await
     }
 
     /// Adds the fence trigger to the tables that lack it. If there is none, this must change nothing, because

@@ -28,6 +28,7 @@ use crate::postgres::{
     apply::hooks::read_hooks,
     catalog,
     copy::CopyError,
+    former_source::is_former_source,
     guard::{self, COPY_TO_STAGE, staging_sql},
     read_guard::OwnerReader,
     schema::{self, Scope},
@@ -69,6 +70,8 @@ pub(crate) struct Pair {
     at: Lsn,
     hash: Hash,
     compares_generated: bool,
+    /// Whether the replica's unpublished rows and columns must be kept.
+    is_former_source: bool,
     /// The source's triggers and rules on the replica. Empty until a repair starts, because a
     /// comparison is always rolled back.
     muting: Muting,
@@ -82,16 +85,19 @@ impl Pair {
     /// Both sessions' snapshots must contain the transactions committed before `at`.
     pub(crate) async fn new(
         source: Side,
-        replica: Side,
+        mut replica: Side,
         at: Lsn,
         compares_generated: bool,
     ) -> Result<Self, CopyError> {
+        let found = is_former_source(&mut replica.connection).await;
+        let is_former_source = found.map_err(replica.failed(READING))?;
         let mut pair = Self {
             source,
             replica,
             at,
             hash: Hash::Portable,
             compares_generated,
+            is_former_source,
             muting: Muting::default(),
             has_owners: true,
             owner_reader: None,
@@ -285,10 +291,12 @@ impl Pair {
             self.replica.query(READING, RELATION, &names)
         );
         let (source, replica) = (both.0?, both.1?);
-        let source = Relation::of(table, self.hash, table.row_filter.as_deref(), &source);
+        let filter = table.row_filter.as_deref();
+        let source = Relation::of(table, self.hash, filter, &source);
         let source = source.map_err(self.source.failed(READING))?;
         let mut source = source.ok_or(Stop::Altered)?;
-        let replica = Relation::of(table, self.hash, None, &replica);
+        let filter = filter.filter(|_| self.is_former_source);
+        let replica = Relation::of(table, self.hash, filter, &replica);
         let Some(mut replica) = replica.map_err(self.replica.failed(READING))? else {
             return Err(Stop::Problem("the replica has no such table".to_owned()));
         };
@@ -405,16 +413,20 @@ impl Pair {
         }
         let doing = "disable the source's triggers";
         self.replica.batch_execute(doing, &mute.join("; ")).await?;
-        let own = replica
-            .columns
-            .iter()
-            .find(|it| !source.columns.contains(it));
+        let (shared, reason) = match self.is_former_source {
+            true => (&table.columns, "the source does not publish"),
+            false => (&source.columns, "only the replica has"),
+        };
+        let own = replica.columns.iter().find(|it| !shared.contains(it));
         let mut merge = self.declare(&relations, ranges).await?;
         while let Some(rows) = merge.next(&mut self.source, &mut self.replica).await? {
-            let is_replaced = rows.iter().any(|it| it.difference == Difference::Changed);
+            let is_replaced = rows.iter().any(|it| {
+                it.difference == Difference::Changed
+                    || self.is_former_source && it.replica.is_some()
+            });
             if let Some(name) = own.filter(|_| is_replaced) {
                 return Err(Stop::Problem(format!(
-                    "changed rows would lose their value in column {name}, which only the replica has"
+                    "changed rows would lose their value in column {name}, which {reason}"
                 )));
             }
             let conditions = conditions(rows.into_iter().filter_map(|wrong| wrong.replica));

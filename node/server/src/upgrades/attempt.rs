@@ -235,6 +235,7 @@ impl Run {
         to.install_fence_triggers().await?;
         to.fence().await?;
         from.install_fence_triggers().await?;
+        from.protect_unpublished(&source.publication).await?;
         // Abort now rather than during the downtime.
         check_same_capture(from, &source.publication, capture).await?;
         let (sources, replicas) = (

@@ -1,5 +1,5 @@
 //! Rows that need special care in a switchover: those of materialized views, XML values, text in other encodings,
-//! and conflicts.
+//! conflicts, and the rows that `--partial` leaves behind.
 
 use pgcapture_harness::{Result, Server};
 
@@ -25,7 +25,11 @@ async fn a_view_is_refreshed_after_the_views_that_its_functions_read() -> Result
         .server
         .sql(&format!("INSERT INTO t VALUES (2); {refresh}"))
         .await?;
-    assert_equal_after("cutover", &harness, &new, "TABLE b").await
+    assert_equal_after("cutover", &harness, &new, "TABLE b").await?;
+
+    new.sql("REFRESH MATERIALIZED VIEW b WITH NO DATA").await?;
+    let populated = "SELECT ispopulated FROM pg_matviews WHERE matviewname = 'b'";
+    assert_equal_after("rollback", &harness, &new, populated).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -79,4 +83,55 @@ async fn a_switchover_ends_when_the_replica_halts_during_it() -> Result<()> {
         session.sql("COMMIT").await
     };
     tokio::try_join!(harness.node.run(&cutover), conflict).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_old_database_keeps_the_rows_and_columns_that_a_partial_upgrade_leaves_behind()
+-> Result<()> {
+    let Some(old) = Server::setup().with_major(15..)? else {
+        return Ok(());
+    };
+    let (harness, new) = servers(old, Server::setup().newer()).await?;
+    let (old, node) = (&harness.server, &harness.node);
+    let schema = "CREATE TABLE filtered (id int PRIMARY KEY); INSERT INTO filtered VALUES (1), (20); \
+         CREATE TABLE narrow (id int PRIMARY KEY, n int, hidden text); INSERT INTO narrow VALUES (1, 1, 'kept'); \
+         CREATE PUBLICATION p FOR TABLE filtered WHERE (id > 10), narrow (id, n)";
+    harness.captures(schema, "--publication p").await?;
+    // The new database has nothing to keep, even after a rehearsal.
+    let start = format!(
+        "upgrade start shop --to $NEW --partial
+         upgrade rehearse shop {LONG_DOWNTIME}
+         replica recopy shop-upgrade narrow
+         replica verify shop-upgrade # all equal"
+    );
+    node.run(&start).await?;
+    assert_equal_after("cutover", &harness, &new, "SELECT n FROM narrow").await?;
+    let damage = |sql| {
+        format!("BEGIN READ WRITE; SET LOCAL session_replication_role = replica; {sql}; COMMIT")
+    };
+    for repair in [
+        "verify shop-upgrade --repair",
+        "recopy shop-upgrade filtered",
+    ] {
+        old.sql(&damage("INSERT INTO filtered VALUES (30)")).await?;
+        node.run(&format!("replica {repair}")).await?;
+        old.until("SELECT sum(id) FROM filtered", "21").await?;
+    }
+    for command in ["rollback", "cutover"] {
+        assert_equal_after(command, &harness, &new, "SELECT max(id) FROM filtered").await?;
+    }
+
+    old.sql(&damage("UPDATE narrow SET n = 2")).await?;
+    node.run(
+        "replica verify shop-upgrade --repair # 3: PGC-V01\nreplica recopy shop-upgrade narrow",
+    )
+    .await?;
+    let is_rejected = |it: &serde_json::Value| {
+        it["trouble"]
+            .to_string()
+            .contains("values of column hidden")
+    };
+    node.until("replica show shop-upgrade", is_rejected).await?;
+    assert_eq!(old.value("SELECT hidden FROM narrow").await?, "kept");
+    Ok(())
 }
