@@ -143,7 +143,7 @@ pub const RECOPY_REJECTED: ErrorCode = ErrorCode {
     title: "the replica's table rejects the source's rows",
     text: "The table cannot be copied again, because its columns, types or constraints differ from the \
            source's. This is common after a statement was skipped. The table keeps its previous rows.",
-    next: "alter the table on the replica to match the source's table",
+    next: "alter the table on the replica to match the source's table, unless the message names other steps",
 };
 
 pub const SUBSCRIPTION_RESERVED: ErrorCode = ErrorCode {

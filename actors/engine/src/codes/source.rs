@@ -702,8 +702,9 @@ pub const DDL_MISSING: ErrorCode = ErrorCode {
            or, on a managed service, a role that the provider designates. The publication must also \
            include the table pgcapture.ddl_logs, and the setting event_triggers must be on. Rows are \
            still captured, each with the columns that it had when it was written.",
-    next: "Ask a database administrator to run the SQL printed by: pgcapture source ddl install NAME \
-           --print. If you do not need DDL capture, use --ddl off.",
+    next: "Ask a database administrator to run the SQL printed by: pgcapture source ddl install NAME --print. \
+           If the source does not exist yet, first add it without --ddl require. If you do not need DDL \
+           capture, use --ddl off.",
 };
 
 pub const BACKUP_DENIED: ErrorCode = ErrorCode {

@@ -47,7 +47,8 @@ pub const LEFT_BEHIND: ErrorCode = ErrorCode {
            mappings require a role with the privileges to read them.",
     next: "capture the tables (pgcapture source set SOURCE --tables '*.*'). For tables without a key, run \
            `upgrade start` with --replica-identity-full. Otherwise, and for large objects, copy the data \
-           yourself and run `upgrade start` with --partial",
+           yourself and run `upgrade start` with --partial. After a cutover, back up the old database before \
+           you capture more, which can replace its data",
 };
 
 pub const MISSING: ErrorCode = ErrorCode {
@@ -125,9 +126,8 @@ pub const NOT_REPLICATED: ErrorCode = ErrorCode {
     text: "The following stay on their own server: rows of unlogged tables, schema changes made without DDL \
            capture, other replication slots, publications, subscriptions, tablespaces, physical \
            standbys, and changes to objects of PostgreSQL or of extensions.",
-    next: "recreate or reload these on the other server after the switchover. If DDL capture is disabled, \
-           run `pgcapture source ddl install SOURCE`, or do not change the schema until the upgrade is \
-           finished",
+    next: "recreate or reload any named objects in the other database. If DDL is not captured, run `pgcapture \
+           source ddl install SOURCE`, or do not change the schema until the upgrade is finished",
 };
 
 pub const SAME_SERVER: ErrorCode = ErrorCode {
