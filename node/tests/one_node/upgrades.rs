@@ -4,6 +4,7 @@
 mod catalogs;
 mod complete;
 mod contents;
+mod extension_tables;
 mod same_effect;
 mod settings;
 

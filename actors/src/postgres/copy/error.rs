@@ -6,7 +6,7 @@ use pgcapture_engine::codes::{ErrorCode, apply::RECOPY_REJECTED, initial_copy as
 
 use crate::postgres::PgError;
 
-/// Why a copy failed. Messages never contain row data or secrets.
+/// Why a copy failed. Messages contain no secrets and no rejected rows, but the server's text may quote a value.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
     /// The source returned an error, or the connection to it failed.
@@ -49,6 +49,16 @@ pub enum CopyError {
     },
 }
 
+/// Removes the detail of a constraint violation, which shows the row or its key.
+pub(super) fn without_row(mut error: PgError) -> PgError {
+    if let PgError::Server(server) = &mut error
+        && server.sqlstate.starts_with("23")
+    {
+        server.detail.clear();
+    }
+    error
+}
+
 impl CopyError {
     pub(super) fn check(error_code: &'static ErrorCode, what: impl Into<String>) -> Self {
         Self::Check {
@@ -67,7 +77,7 @@ impl CopyError {
     pub(in crate::postgres) fn on_target(doing: impl Into<String>) -> impl FnOnce(PgError) -> Self {
         move |source| Self::Target {
             doing: doing.into(),
-            source,
+            source: without_row(source),
         }
     }
 

@@ -45,8 +45,9 @@ impl Stream {
         let source = Connection::connect(&config, Replication::Off).await;
         let mut target = target::connect(target).await?;
         // Only the copy's last transaction must be durable, and its commit also flushes all earlier
-        // ones.
-        let relaxed = target.batch_execute("SET synchronous_commit = off").await;
+        // ones. The tables of an extension already have their triggers and foreign keys, which must not fire.
+        let settings = "SET synchronous_commit = off; SET session_replication_role = replica";
+        let relaxed = target.batch_execute(settings).await;
         relaxed.map_err(CopyError::on_target("connect"))?;
         Ok(Self {
             source: source.map_err(CopyError::on_source("connect"))?,

@@ -15,7 +15,7 @@ use pgcapture_engine::{
     tables::coverage::{quote_ident, sql_name},
 };
 
-use super::{CopyError, CopyTable, Plan, Snapshot, whole};
+use super::{CopyError, CopyTable, Plan, Snapshot, error::without_row, whole};
 use crate::postgres::{
     Config, Connection, PgError, Replication,
     apply::{
@@ -215,8 +215,9 @@ impl Target {
             return Ok(());
         }
         // Transfer all objects, because a function may call others by name, and those may be
-        // SECURITY DEFINER.
-        let made = "SELECT unnest(catalogs), unnest(objects) FROM pgcapture.copies";
+        // SECURITY DEFINER. Extensions are left out, so that their schemas keep their owners.
+        let made = "SELECT o.* FROM pgcapture.copies, unnest(catalogs, objects) o (classid, objid) \
+             WHERE classid <> 'pg_extension'::regclass";
         let statements = transfer_ownership_sql(&mut self.connection, made, &[]).await;
         let statements = statements.map_err(CopyError::on_target(doing))?;
         let sql = format!("BEGIN; {}; COMMIT", statements.join("; "));
@@ -289,9 +290,13 @@ fn created_objects_sql(is_whole: bool) -> String {
              AND oid NOT IN (SELECT oid FROM pg_namespace WHERE nspname ~ '^(public$|pg_)')"
         )
     });
+    // The relations of an extension would be conflicts for the next attempt. If there are any, all new
+    // extensions are listed, because they may depend on each other.
     format!(
         "SELECT * FROM (SELECT classid, objid FROM pg_depend WHERE {is_new} AND deptype = 'n' \
-         AND refclassid = 'pg_namespace'::regclass AND classid <> 'pg_extension'::regclass{}) d \
+         AND refclassid = 'pg_namespace'::regclass AND classid <> 'pg_extension'::regclass{} \
+         UNION SELECT tableoid, oid FROM pg_extension WHERE {is_new} AND EXISTS (\
+          SELECT FROM pg_depend WHERE {is_new} AND deptype = 'e' AND classid = 'pg_class'::regclass)) d \
          WHERE NOT EXISTS (SELECT FROM pg_depend o WHERE o.classid = d.classid AND o.objid = d.objid \
          AND o.objsubid = 0 AND o.deptype IN ('e', 'i'))",
         others.collect::<String>()
@@ -340,8 +345,10 @@ pub(super) async fn conflicting_relations(
     let has_marks: bool = connection.query_value(has_marks, &[]).await?;
     let ours = if has_marks {
         // The relation of a composite type and the sequence of an identity column are parts of a listed object.
-        "SELECT unnest(objects) FROM pgcapture.copies UNION ALL SELECT objid FROM pg_depend WHERE deptype = 'i' \
-         AND (refclassid, refobjid) IN (SELECT unnest(catalogs), unnest(objects) FROM pgcapture.copies)"
+        // So are the members of an extension.
+        "WITH RECURSIVE parts (catalog, part) AS (SELECT unnest(catalogs), unnest(objects) FROM pgcapture.copies \
+         UNION SELECT classid, objid FROM parts JOIN pg_depend ON (refclassid, refobjid) = (catalog, part) \
+         WHERE deptype IN ('i', 'e')) SELECT part FROM parts"
     } else {
         "SELECT 0::oid"
     };
@@ -362,6 +369,7 @@ pub(super) async fn conflicting_relations(
 /// Maps a server error from a schema statement to an error code.
 fn schema_error(doing: &'static str) -> impl FnOnce(PgError) -> CopyError {
     move |error| {
+        let error = without_row(error);
         let Some(server) = error.server_error() else {
             return CopyError::on_target(doing)(error);
         };

@@ -124,7 +124,12 @@ impl Plan {
             if row.get::<bool>("is_sequence")? {
                 self.sequences.push(sql_name(&name));
             }
-            if !row.get::<bool>("is_in_extension")? && !self.needed.relations.contains(&name) {
+            if row.get::<bool>("is_in_extension")? {
+                // The extension may exist beforehand, unless rows are copied into this relation.
+                if self.tables.iter().all(|it| it.name != name) {
+                    self.created.retain(|it| *it != name);
+                }
+            } else if !self.needed.relations.contains(&name) {
                 self.created.push(name);
             }
         }

@@ -38,7 +38,7 @@ WHERE CASE
     ELSE o.schema_oid IN (to_regnamespace('pg_catalog'), to_regnamespace('information_schema'))
 END
 UNION
--- Indexes, constraints, triggers and policies that were added to a table of an extension.
+-- Indexes, constraints, triggers, policies, defaults and rules that were added to a table of an extension.
 SELECT pg_describe_object(part.classid, part.objid, 0) AS name
 FROM pg_extension AS e
 INNER JOIN pg_depend AS d ON e.oid = d.refobjid AND d.deptype = 'e'
@@ -46,5 +46,5 @@ INNER JOIN pg_class AS c ON d.classid = c.tableoid AND d.objid = c.oid
 INNER JOIN pg_depend AS part ON c.tableoid = part.refclassid AND c.oid = part.refobjid AND part.deptype = 'a'
 WHERE
     age(part.xmin) < least(age(e.xmin), age(d.xmin))
-    AND part.classid = any('{pg_class, pg_constraint, pg_trigger, pg_policy}'::regclass[])
+    AND part.classid = any('{pg_class, pg_constraint, pg_trigger, pg_policy, pg_attrdef, pg_rewrite}'::regclass[])
     AND pg_describe_object(part.classid, part.objid, 0) !~ 'pgcapture_fence'

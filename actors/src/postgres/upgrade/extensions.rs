@@ -1,5 +1,5 @@
-//! Finds the objects and grants that the initial copy cannot restore, because a new installation of an extension
-//! has other members.
+//! Finds the objects, properties and grants that the initial copy cannot restore, because a new installation of an extension
+//! lacks them.
 
 use pgcapture_engine::tables::coverage::quote_ident;
 
@@ -22,6 +22,17 @@ const MEMBERS: &str = "SELECT DISTINCT format('%s %I of %I', \
              SELECT FROM pg_depend WHERE (classid, objid, deptype) = (t.tableoid, t.oid, 'i'))\
      ) members (classid, objid, name) USING (classid, objid) WHERE extname = $1 ORDER BY 1";
 
+const INSTALLED: &str =
+    "SELECT extname FROM pg_extension WHERE oid >= 16384 AND extname <> 'pgcapture' ORDER BY 1";
+
+const PROPERTIES: &str = include_str!("extension_properties.sql");
+
+/// The sequences of the extension `$1` that the role may not set.
+const UNWRITABLE_SEQUENCES: &str = "SELECT format('%I of %I', relname, extname) FROM pg_extension e \
+     JOIN pg_depend ON (refclassid, refobjid, deptype) = (e.tableoid, e.oid, 'e') \
+     JOIN pg_class c ON (c.tableoid, c.oid) = (classid, objid) \
+     WHERE extname = $1 AND relkind = 'S' AND NOT has_table_privilege(c.oid, 'UPDATE') ORDER BY 1";
+
 /// The result of [`Database::check_extensions`].
 #[derive(Debug, Default)]
 pub struct ExtensionFindings {
@@ -29,11 +40,30 @@ pub struct ExtensionFindings {
     pub missing_members: Vec<String>,
     /// The routines that have their own privileges and would not exist.
     pub missing_granted: Vec<String>,
+    /// The properties of tables and sequences that would differ.
+    pub missing_properties: Vec<String>,
+    /// The sequences that the role could not set.
+    pub unwritable_sequences: Vec<String>,
     /// The extensions that could not be installed, each with the server's error.
     pub unchecked: Vec<(String, PgError)>,
 }
 
 impl Database {
+    /// Finds only the missing properties, for a database that already has the extensions of `source`.
+    pub async fn compare_extensions(
+        &mut self,
+        source: &mut Self,
+    ) -> Result<ExtensionFindings, PgError> {
+        let mut findings = ExtensionFindings::default();
+        for extension in source.column(INSTALLED, &[]).await? {
+            let present = self.column(PROPERTIES, &[&extension]).await?;
+            let mut wanted = source.column(PROPERTIES, &[&extension]).await?;
+            wanted.retain(|it| !present.contains(it));
+            findings.missing_properties.extend(wanted);
+        }
+        Ok(findings)
+    }
+
     /// Finds the members of the extensions of `source` that would not exist here. Each extension that
     /// this server has is installed in a transaction that is rolled back.
     pub async fn check_extensions(
@@ -43,12 +73,11 @@ impl Database {
         let available = self
             .column("SELECT name FROM pg_available_extensions", &[])
             .await?;
-        let used = "SELECT extname FROM pg_extension WHERE oid >= 16384 AND extname <> 'pgcapture' ORDER BY 1";
-        let mut extensions = source.column(used, &[]).await?;
+        let mut extensions = source.column(INSTALLED, &[]).await?;
         extensions.retain(|it| available.contains(it));
         let routines = format!("{ROUTINES} SELECT name FROM routines WHERE extname = $1");
         let granted = format!("{routines} AND is_granted ORDER BY 1");
-        let all = format!("{routines} UNION ALL ({MEMBERS})");
+        let all = format!("{routines} UNION ALL ({MEMBERS}) UNION ALL ({PROPERTIES})");
         let mut findings = ExtensionFindings::default();
         for extension in extensions {
             let install = format!(
@@ -56,10 +85,13 @@ impl Database {
                  CREATE EXTENSION IF NOT EXISTS {} CASCADE",
                 quote_ident(&extension)
             );
-            let offered = match self.connection.batch_execute(&install).await {
-                Ok(()) => self.column(&all, &[&extension]).await,
-                Err(error) => Err(error),
+            let trial = async {
+                self.connection.batch_execute(&install).await?;
+                let unwritable = self.column(UNWRITABLE_SEQUENCES, &[&extension]).await?;
+                findings.unwritable_sequences.extend(unwritable);
+                self.column(&all, &[&extension]).await
             };
+            let offered = trial.await;
             self.connection.batch_execute("ROLLBACK").await?;
             let offered = match offered {
                 Err(error @ PgError::Server(_)) => {
@@ -70,6 +102,7 @@ impl Database {
             };
             for (query, missing) in [
                 (MEMBERS, &mut findings.missing_members),
+                (PROPERTIES, &mut findings.missing_properties),
                 (&granted, &mut findings.missing_granted),
             ] {
                 let wanted = source.column(query, &[&extension]).await?;

@@ -107,7 +107,7 @@ const HIDDEN_MAPPINGS: &str = "SELECT format('for %I server %I', usename, m.srvn
 
 /// Returns a query for the OIDs of the tables whose rows a publication sends, partitions included.
 /// `publication` is an SQL expression.
-fn published(publication: &str) -> String {
+pub(super) fn published(publication: &str) -> String {
     let in_spares = spare_members(publication);
     format!(
         "WITH published AS MATERIALIZED (SELECT relid FROM pg_publication p, \
@@ -144,7 +144,7 @@ pub(super) fn uncaptured_data_queries(version: u32) -> [(Topic, String); 3] {
     let filtered = format!(
         "SELECT prrelid::regclass::text AS name FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid \
          WHERE pubname = {PUBLICATION} AND ({has_filter}) \
-         UNION SELECT 'all, since not every operation is published' FROM pg_publication \
+         UNION SELECT format('all, because publication %I omits INSERT, UPDATE, DELETE or TRUNCATE', pubname) FROM pg_publication \
          WHERE pubname = {PUBLICATION} AND NOT (pubinsert AND pubupdate AND pubdelete AND pubtruncate)"
     );
     let large = "SELECT DISTINCT lomowner::regrole::text AS name FROM pg_largeobject_metadata";

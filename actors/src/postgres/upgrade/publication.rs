@@ -4,7 +4,7 @@ use pgcapture_engine::apply::upgrade::Inventory;
 
 use super::{
     database::Database,
-    inventory::{generated_identities, uncaptured_data_queries},
+    inventory::{generated_identities, published, uncaptured_data_queries},
 };
 use crate::postgres::{
     PgError, catalog,
@@ -70,6 +70,7 @@ impl Database {
             };
             sql = format!("{cleared}; {PORTABLE_TEXT}; {};", capture.statement);
         }
+        sql.push_str(&extension_identities_sql(publication));
         // PostgreSQL 18 rejects UPDATE and DELETE if a replica identity has an unpublished
         // generated column. This also affects the applier, so change the setting in the same
         // transaction.
@@ -94,6 +95,21 @@ impl Database {
         let drop = catalog::drop_publication_sql(&mut self.connection, publication).await?;
         self.run_ddl(&drop).await
     }
+}
+
+/// Returns a statement that keeps `UPDATE` and `DELETE` working on the published keyless tables of extensions.
+/// `pg_dump` omits their replica identity.
+fn extension_identities_sql(publication: &str) -> String {
+    let block = format!(
+        "DECLARE keyless regclass; BEGIN FOR keyless IN SELECT c.oid FROM pg_class c \
+         JOIN pg_depend ON (classid, objid, deptype) = (c.tableoid, c.oid, 'e') \
+         WHERE relkind IN ('r', 'p') AND relreplident <> 'f' AND c.oid IN ({}) AND NOT EXISTS (\
+          SELECT FROM pg_index WHERE indrelid = c.oid AND indimmediate \
+          AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END) \
+         LOOP EXECUTE format('ALTER TABLE %s REPLICA IDENTITY FULL', keyless); END LOOP; END",
+        published(&quote_literal(publication))
+    );
+    format!("DO {};", quote_literal(&block))
 }
 
 /// Returns a query for the statement that recreates a publication on any major version, and for

@@ -178,7 +178,13 @@ async fn check_features(
     }
     let ddl = ddl_capture(from.connection(), &source.publication).await?;
     if ddl.captured_by() == DdlRecorder::Disabled {
-        plan.warn(&codes::NOT_REPLICATED, "DDL is not captured");
+        let check = Check::with_code(
+            CheckSeverity::Warning,
+            &codes::NOT_REPLICATED,
+            "DDL is not captured",
+        );
+        let next = "run `pgcapture source ddl install SOURCE`, or do not change the schema until the upgrade is finished";
+        plan.checks.push(check.next(next));
     }
     Ok(())
 }
@@ -254,9 +260,7 @@ impl Upgrades {
                 false => plan.warn(obstacle.error_code, obstacle.text),
             }
         }
-        if is_new {
-            check_extensions(&mut plan, from, to).await?;
-        }
+        check_extensions(&mut plan, from, to, is_new).await?;
         check_features(&mut plan, source, from, to, options.is_partial).await?;
         self.check_own(&mut plan, source);
         let [old, new] = [from, to].map(|it| it.connection().server_version() / 10_000);
@@ -316,8 +320,12 @@ async fn check_extensions(
     plan: &mut SourcePlan,
     from: &mut Database,
     to: &mut Database,
+    is_new: bool,
 ) -> Result<(), SourceError> {
-    let findings = to.check_extensions(from).await?;
+    let findings = match is_new {
+        true => to.check_extensions(from).await?,
+        false => to.compare_extensions(from).await?,
+    };
     for (extension, error) in findings.unchecked {
         let text = format!(
             "cannot check the members of {extension} and their privileges, because its trial installation failed: {error}"
@@ -327,25 +335,30 @@ async fn check_extensions(
         let check = Check::with_code(CheckSeverity::Warning, &codes::MISSING, text);
         plan.checks.push(check.next(next));
     }
-    if !findings.missing_members.is_empty() {
-        let text = format!(
-            "members of extensions that a new installation lacks, and that are not copied: {}",
-            listed(&findings.missing_members)
-        );
-        let next = "to have your own objects copied, detach them in the source with ALTER EXTENSION … DROP before \
-                    the upgrade starts; check that the application does not use the others";
-        let check = Check::with_code(CheckSeverity::Warning, &codes::NOT_REPLICATED, text);
-        plan.checks.push(check.next(next));
-    }
-    if !findings.missing_granted.is_empty() {
-        let text = format!(
-            "privileges cannot be copied, because the new version of their extension lacks these routines: {}",
-            listed(&findings.missing_granted)
-        );
-        let next = "in the new database, run CREATE EXTENSION with the source's SCHEMA and VERSION, and update the \
-                    extension after the upgrade; or revoke the privileges in the source until then";
-        let check = Check::with_code(CheckSeverity::Error, &codes::MISSING, text);
-        plan.checks.push(check.next(next));
+    #[rustfmt::skip]
+    let reports = [
+        (CheckSeverity::Warning, &codes::NOT_REPLICATED, findings.missing_members,
+            "members of extensions that a new installation lacks, and that are not copied",
+            "to have your own objects copied, detach them in the source with ALTER EXTENSION … DROP before \
+             the upgrade starts; check that the application does not use the others"),
+        (CheckSeverity::Warning, &codes::NOT_REPLICATED, findings.missing_properties,
+            "properties of the tables and sequences of extensions that are not copied",
+            "repeat your own ALTER statements in the new database before the cutover"),
+        (CheckSeverity::Error, &codes::MISSING, findings.missing_granted,
+            "privileges cannot be copied, because the new version of their extension lacks these routines",
+            "in the new database, run CREATE EXTENSION with the source's SCHEMA and VERSION, and update the \
+             extension after the upgrade; or revoke the privileges in the source until then"),
+        (CheckSeverity::Error, &codes::NO_PRIVILEGE, findings.unwritable_sequences,
+            "sequences of extensions that the role could not set in the new database",
+            "in the new database, let an administrator create the extension and grant SELECT and UPDATE on them; \
+             if one of its tables is captured, connect as a superuser instead"),
+    ];
+    for (severity, code, names, what, next) in reports {
+        if !names.is_empty() {
+            let text = format!("{what}: {}", listed(&names));
+            plan.checks
+                .push(Check::with_code(severity, code, text).next(next));
+        }
     }
     Ok(())
 }

@@ -33,7 +33,7 @@ async fn with_node(old: Server, new: Server, programs: &Path) -> Result<(Harness
     Ok((harness, new))
 }
 
-fn url_as(role: &str, server: &Server) -> String {
+pub(super) fn url_as(role: &str, server: &Server) -> String {
     format!("postgres://{role}@127.0.0.1:{}/postgres", server.port())
 }
 
