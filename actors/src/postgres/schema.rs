@@ -4,7 +4,7 @@
 //! The whole schema is everything that `pg_dump` writes, except publications, subscriptions, large
 //! objects, extension versions and pgcapture's own objects.
 
-mod foreign_keys;
+pub(super) mod foreign_keys;
 
 use pgcapture_engine::{
     apply::schema::{self, Difference, Entry, Key, Schema},
@@ -94,9 +94,8 @@ pub async fn read(connection: &mut Connection, scope: Scope<'_>) -> Result<Schem
         schema.add(key, entry);
     }
     if matches!(scope, Scope::Whole) {
-        let sql = format!("{SETTINGS};\n{}", foreign_keys::QUERY);
-        for row in connection.simple_query(&sql).await? {
-            schema.add_key_trigger(foreign_keys::trigger(&row)?);
+        for trigger in foreign_keys::read(connection).await? {
+            schema.add_key_trigger(trigger);
         }
     }
     Ok(schema)

@@ -5,6 +5,7 @@ mod cleanup;
 mod database;
 mod extensions;
 mod fence;
+mod foreign_keys;
 mod globals;
 mod inventory;
 mod keyless;

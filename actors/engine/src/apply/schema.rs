@@ -180,7 +180,8 @@ impl fmt::Display for Difference {
                 .map(|entry| entry.as_ref().map_or("the default", |it| &it.definition));
             let advice = match key.aspect.as_str() {
                 KEY_ORDER => {
-                    " (drop and add these keys in the source's order, on the source if the table is a partition)"
+                    " (drop and add these keys in the source's order, on the source if the table is a partition; \
+                     for other tables, a switchover or its rehearsal corrects the order)"
                 }
                 _ => "",
             };

@@ -21,6 +21,7 @@ SELECT
     d.referencing_root,
     CASE WHEN f.proname ~ 'del$' THEN d.confdeltype ELSE d.confupdtype END AS action_code,
     f.proname ~ 'del$' AS is_delete,
+    quote_ident(t.tgname) AS trigger_name,
     format('%I on %s', d.conname, d.conrelid::regclass) AS key_name,
     array_to_string(array(
         SELECT b.attnum FROM pg_attribute AS a INNER JOIN pg_attribute AS b ON a.attname = b.attname

@@ -48,6 +48,8 @@ const SESSION: &str = "SET pgcapture.replaying = on; SET search_path = ''; SET D
 /// request. The last one exceeds the default `deadlock_timeout`, after which autovacuum yields.
 const LOCK_TIMEOUTS_MS: [u64; 5] = [50, 50, 200, 200, 1_500];
 
+pub(super) const TABLE_LOCKED: &str = "a long-running transaction holds a lock on the table";
+
 /// A session in one database. Its calls have no timeout, so the caller must apply one.
 #[derive(Debug)]
 pub struct Database {
@@ -191,26 +193,33 @@ impl Database {
         parameters: &[&dyn Parameter],
     ) -> Result<(), PgError> {
         let mute = self.mute().await?;
-        'statements: for statement in self.column(statements, parameters).await? {
-            for wait in LOCK_TIMEOUTS_MS {
-                let limited = format!(
-                    "SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = {wait}; {settings}{}",
-                    mute.around(&statement)
-                );
-                match self.run(&limited).await {
-                    Ok(()) => continue 'statements,
-                    // The application has dropped the table meanwhile.
-                    Err(error) if error.has_sqlstate("42P01") => continue 'statements,
-                    Err(error) if error.has_sqlstate("55P03") => {
-                        sleep(Duration::from_millis(wait)).await;
-                    }
-                    Err(error) => return Err(error),
-                }
+        for statement in self.column(statements, parameters).await? {
+            let sql = format!("{settings}{}", mute.around(&statement));
+            if !self.try_alter(&sql).await? {
+                let what = format!("{TABLE_LOCKED}: {statement}");
+                return Err(PgError::check(&codes::ABORTED, what));
             }
-            let what = format!("a long-running transaction holds a lock on the table: {statement}");
-            return Err(PgError::check(&codes::ABORTED, what));
         }
         Ok(())
+    }
+
+    /// Alters one table in one transaction. Returns false if every attempt to lock the table has timed out.
+    pub(super) async fn try_alter(&mut self, sql: &str) -> Result<bool, PgError> {
+        for wait in LOCK_TIMEOUTS_MS {
+            let limited = format!(
+                "SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = {wait}; {sql}"
+            );
+            match self.run(&limited).await {
+                Ok(()) => return Ok(true),
+                // The application has dropped the table meanwhile.
+                Err(error) if error.has_sqlstate("42P01") => return Ok(true),
+                Err(error) if error.has_sqlstate("55P03") => {
+                    sleep(Duration::from_millis(wait)).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(false)
     }
 
     /// Creates the `pgcapture` schema with the position table, then runs `ddl` and `insert` in the

@@ -172,6 +172,7 @@ impl Run {
                         "timed out waiting for the replica to catch up with the source",
                     ))
                 })?;
+            self.reorder_foreign_keys(sides).await?;
             if self.compare_schemas(sides, Some(before), options).await? {
                 return Ok(());
             }

@@ -29,6 +29,17 @@ impl Sides {
 }
 
 impl Run {
+    /// A table that cannot be corrected stays a difference, which the user can accept.
+    pub(super) async fn reorder_foreign_keys(&self, sides: &mut Sides) -> Result<(), PgError> {
+        for text in sides.to.reorder_foreign_keys(&mut sides.from).await? {
+            self.journal.warn(OperatorMessage {
+                next: "if the order is reported as a difference, remove this cause and run the command again".to_owned(),
+                ..OperatorMessage::new(&SCHEMA_DIFFERS, &text)
+            });
+        }
+        Ok(())
+    }
+
     /// Compares the schemas, unless neither catalog has changed since the last comparison.
     ///
     /// The replica must have applied every change up to the source fingerprint `before`, or up to

@@ -241,6 +241,37 @@ async fn a_switchover_reports_foreign_keys_that_would_act_differently() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_switchover_corrects_the_order_of_foreign_keys_to_a_plain_table() -> Result<()> {
+    let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
+    let owner = r#"CONSTRAINT owner FOREIGN KEY (owner) REFERENCES "The users" ON DELETE CASCADE"#;
+    let schema = format!(
+        r#"CREATE TABLE "The users" (id int PRIMARY KEY); CREATE TABLE posts (id int PRIMARY KEY, owner int, {owner});
+           ALTER TABLE posts ADD editor int REFERENCES "The users""#
+    );
+    harness.captures(&schema, "").await?;
+    harness.node.run("upgrade start shop --to $NEW").await?;
+    let add_again = format!(
+        "BEGIN READ WRITE; SET LOCAL pgcapture.replaying = on; SET LOCAL session_replication_role = replica; \
+         ALTER TABLE posts DROP CONSTRAINT owner, ADD {owner}; COMMIT"
+    );
+    let cascade = r#"INSERT INTO "The users" VALUES (1); INSERT INTO posts VALUES (1, 1, 1); DELETE FROM "The users""#;
+    for (command, replica) in [("cutover", &new), ("rollback", &harness.server)] {
+        replica.sql(&add_again).await?;
+        let reader = replica.session("postgres").await?;
+        reader.sql(r#"BEGIN; TABLE "The users""#).await?;
+        let command = format!("upgrade {command} shop {LONG_DOWNTIME}");
+        let rejected = format!("{command} # 1: PGC-U14 … foreign key order");
+        let output = harness.node.run(&rejected).await?;
+        let output = output.stdout + &output.stderr;
+        assert!(output.contains("holds a lock"), "{output}");
+        reader.sql("COMMIT").await?;
+        harness.node.run(&command).await?;
+        replica.sql(cascade).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_plan_lists_the_privileges_that_a_switchover_needs() -> Result<()> {
     // PostgreSQL 15 is the first version in which non-superusers may set
     // `session_replication_role`.

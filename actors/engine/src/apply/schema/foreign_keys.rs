@@ -6,7 +6,11 @@
 //!
 //! An order that matters only through a `CHECK` constraint or a user's trigger is not detected.
 
+mod correction;
+
 use std::collections::{BTreeMap, BTreeSet};
+
+pub use self::correction::{Correction, corrections};
 
 /// How many levels of cascades are followed. Keys can form a cycle.
 const LEVELS_MAX: usize = 16;
@@ -44,6 +48,8 @@ impl Columns {
 /// The trigger that runs a foreign key's action for one referenced table or partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trigger {
+    /// The quoted name. A table's triggers fire in the order of their names.
+    pub name: String,
     pub table: String,
     pub event: Event,
     /// Identifies the declared foreign key, as in `name on table`.
@@ -53,7 +59,14 @@ pub struct Trigger {
     pub referencing: Columns,
 }
 
+/// Identifies a trigger of one table in both databases.
+type TriggerId<'a> = (&'a str, Event);
+
 impl Trigger {
+    fn id(&self) -> TriggerId<'_> {
+        (&self.key, self.event)
+    }
+
     fn deletes(&self) -> bool {
         self.event == Event::Delete && self.action == Action::Cascade
     }
@@ -97,9 +110,7 @@ struct Graph<'a>(BTreeMap<&'a str, Vec<&'a Trigger>>);
 impl<'a> Graph<'a> {
     fn new(triggers: &'a [Trigger]) -> Self {
         let mut seen = BTreeSet::new();
-        let distinct = triggers
-            .iter()
-            .filter(|it| seen.insert((&it.key, it.event)));
+        let distinct = triggers.iter().filter(|it| seen.insert(it.id()));
         Self(grouped(distinct, |it| it.referenced.root.as_str()))
     }
 
@@ -115,8 +126,8 @@ impl<'a> Graph<'a> {
         Effects(effects)
     }
 
-    /// Returns the pairs of keys whose order matters, each in the order of `triggers`.
-    fn conflicts(&self, triggers: &[&'a Trigger]) -> Vec<[&'a str; 2]> {
+    /// Returns the pairs of triggers whose order matters, each in the order of `triggers`.
+    fn conflicts(&self, triggers: &[&'a Trigger]) -> Vec<[TriggerId<'a>; 2]> {
         let mut conflicts = Vec::new();
         let mut earlier: Vec<(&Trigger, Effects<'_>)> = Vec::new();
         for second in triggers {
@@ -124,7 +135,7 @@ impl<'a> Graph<'a> {
             let conflicting = earlier
                 .iter()
                 .filter(|(first, it)| first.event == second.event && it.conflict_with(&effects));
-            conflicts.extend(conflicting.map(|(first, _)| [first.key.as_str(), &second.key]));
+            conflicts.extend(conflicting.map(|(first, _)| [first.id(), second.id()]));
             earlier.push((second, effects));
         }
         conflicts
@@ -142,10 +153,8 @@ fn grouped<'a>(
     groups
 }
 
-fn keys<'a>(triggers: &[&'a Trigger]) -> Vec<&'a str> {
-    let mut seen = BTreeSet::new();
-    let keys = triggers.iter().map(|it| it.key.as_str());
-    keys.filter(|it| seen.insert(*it)).collect()
+fn ids<'a>(triggers: &[&'a Trigger]) -> Vec<TriggerId<'a>> {
+    triggers.iter().map(|it| it.id()).collect()
 }
 
 /// A referenced table whose keys act in another order. The lists have all keys whose order matters,
@@ -164,22 +173,24 @@ pub(super) fn reordered<'a>(source: &'a [Trigger], replica: &'a [Trigger]) -> Ve
     let replica = grouped(replica.iter(), |it| it.table.as_str());
     let (mut found, mut compared) = (Vec::new(), BTreeSet::new());
     for (table, triggers) in grouped(source.iter(), |it| it.table.as_str()) {
-        let ours = keys(&triggers);
-        let theirs = replica.get(table).map(|it| keys(it)).unwrap_or_default();
+        let ours = ids(&triggers);
+        let theirs = replica.get(table).map(|it| ids(it)).unwrap_or_default();
         if ours == theirs || !compared.insert((ours.clone(), theirs.clone())) {
             continue;
         }
-        let ranks: BTreeMap<&str, usize> = theirs.iter().copied().zip(0..).collect();
+        let ranks: BTreeMap<TriggerId<'_>, usize> = theirs.iter().copied().zip(0..).collect();
         let conflicts = graph.conflicts(&triggers);
-        let is_swapped =
-            |pair: &[&str; 2]| matches!(pair.map(|it| ranks.get(it)), [Some(a), Some(b)] if a > b);
-        if !conflicts.iter().any(is_swapped) {
+        let swapped = conflicts
+            .iter()
+            .find(|pair| matches!(pair.map(|it| ranks.get(&it)), [Some(a), Some(b)] if a > b));
+        let Some(&[(_, event), _]) = swapped else {
             continue;
-        }
-        let listed: BTreeSet<&str> = conflicts.into_iter().flatten().collect();
-        let [source, replica] = [ours, theirs].map(|mut keys| {
-            keys.retain(|it| listed.contains(it));
-            keys
+        };
+        let listed = conflicts.into_iter().flatten();
+        let listed: BTreeSet<TriggerId<'_>> = listed.map(|(key, _)| (key, event)).collect();
+        let [source, replica] = [ours, theirs].map(|ids| {
+            let ids = ids.into_iter().filter(|it| listed.contains(it));
+            ids.map(|(key, _)| key).collect()
         });
         found.push(Reordered {
             table,
@@ -195,7 +206,7 @@ mod tests {
     use super::{Action::*, *};
 
     /// Builds the triggers of keys that are given as `table.column>table.column`.
-    fn triggers(event: Event, keys: &[(&str, Action)]) -> Vec<Trigger> {
+    pub(super) fn triggers(event: Event, keys: &[(&str, Action)]) -> Vec<Trigger> {
         let columns = |text: &str| {
             let (root, name) = text.split_once('.').unwrap();
             Columns {
@@ -203,9 +214,10 @@ mod tests {
                 numbers: vec![name.bytes().map(i16::from).sum()],
             }
         };
-        let triggers = keys.iter().map(|&(key, action)| {
+        let triggers = keys.iter().enumerate().map(|(place, &(key, action))| {
             let (from, to) = key.split_once('>').unwrap();
             Trigger {
+                name: format!("t{place}"),
                 table: columns(to).root,
                 event,
                 key: format!("{key} {action:?}"),
@@ -262,6 +274,20 @@ mod tests {
             ("a.up>a.id", Cascade),
         ];
         assert_eq!(swapped(&triggers(Event::Delete, &cycle)), "");
+    }
+
+    #[test]
+    fn the_two_triggers_of_a_key_are_compared_separately() {
+        let keys = [("c.a>p.id", Cascade), ("c.b>p.id", Check)];
+        let mut source = [Event::Delete, Event::Update]
+            .map(|it| triggers(it, &keys))
+            .concat();
+        source.swap(1, 2);
+        // The first trigger has the OID 99999, so its name sorts last.
+        let mut replica = source.clone();
+        replica.rotate_left(1);
+        let found = reordered(&source, &replica);
+        assert_eq!(found[0].replica, ["c.b>p.id Check", "c.a>p.id Cascade"]);
     }
 
     #[test]
