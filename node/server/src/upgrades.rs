@@ -37,7 +37,7 @@ use pgcapture_engine::{
         Command, Follower, OperatorMessage, Pooler, Source, State, Switchover, SwitchoverStep,
         Upgrade, UpgradeCommand,
     },
-    codes::ErrorCode,
+    codes::{ErrorCode, upgrade::WRONG_STATE},
 };
 
 use self::journal::Journal;
@@ -205,6 +205,14 @@ impl Run {
 fn failure(error_code: &'static ErrorCode, text: impl Into<String>) -> SourceError {
     let text = text.into();
     SourceError::Postgres { error_code, text }
+}
+
+fn wrong_state(text: impl Into<String>, next: impl Into<String>) -> SourceError {
+    SourceError::Checks {
+        error_code: &WRONG_STATE,
+        text: text.into(),
+        next: next.into(),
+    }
 }
 
 fn remark(error: &SourceError) -> OperatorMessage {

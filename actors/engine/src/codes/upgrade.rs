@@ -34,8 +34,8 @@ pub const WRONG_STATE: ErrorCode = ErrorCode {
     text: "Only one switchover runs at a time. It requires that the other database is following the source \
            and that no initial copy or dump of the source is in progress, because their snapshots belong \
            to one database.",
-    next: "check the upgrade's state: pgcapture upgrade status SOURCE; wait for initial copies and dumps to \
-           finish, or cancel them",
+    next: "check the upgrade's state: pgcapture upgrade status SOURCE; if the message names an initial copy \
+           or a dump, wait for it or cancel it",
 };
 
 pub const LEFT_BEHIND: ErrorCode = ErrorCode {
@@ -126,8 +126,7 @@ pub const NOT_REPLICATED: ErrorCode = ErrorCode {
     text: "The following stay on their own server: rows of unlogged tables, schema changes made without DDL \
            capture, other replication slots, publications, subscriptions, tablespaces, physical \
            standbys, and changes to objects of PostgreSQL or of extensions.",
-    next: "recreate or reload any named objects in the other database. If DDL is not captured, run `pgcapture \
-           source ddl install SOURCE`, or do not change the schema until the upgrade is finished",
+    next: "recreate or reload any named objects in the other database",
 };
 
 pub const SAME_SERVER: ErrorCode = ErrorCode {

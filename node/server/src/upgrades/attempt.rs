@@ -28,7 +28,7 @@ use pgcapture_engine::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Pair, Run, Sides, StartOptions, failure, journal::SwitchoverOptions};
+use super::{Pair, Run, Sides, StartOptions, failure, journal::SwitchoverOptions, wrong_state};
 use crate::{followers::FollowerState, sources::SourceError};
 
 /// Time for the replica to get close to the source while the source still accepts writes.
@@ -48,6 +48,13 @@ const HALT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 fn migrating() -> SourceError {
     let text = "the schemas cannot be compared while a migration changes or locks them";
     failure(&ABORTED, text)
+}
+
+fn replica_stopped(name: &str, state: FollowerState) -> SourceError {
+    let next = format!(
+        "see the reason with `pgcapture replica show {name}`, then run `pgcapture replica resume {name}`"
+    );
+    wrong_state(format!("replica {name} is {}", state.as_str()), next)
 }
 
 impl Sides {
@@ -110,20 +117,20 @@ impl Run {
     /// that the checks still hold.
     async fn check(&self, pair: Pair) -> Result<(Sides, Capture), SourceError> {
         let status = self.upgrades.followers.status(&pair.replica);
-        let rests = matches!(status.state, FollowerState::Halted | FollowerState::Paused);
-        if rests || pair.source.paused {
-            let text = match rests {
-                true => format!("replica {} is {}", pair.replica.name, status.state.as_str()),
-                false => format!("source {} is paused", self.name),
-            };
-            return Err(failure(&WRONG_STATE, text));
+        if matches!(status.state, FollowerState::Halted | FollowerState::Paused) {
+            return Err(replica_stopped(&pair.replica.name, status.state));
+        }
+        if pair.source.paused {
+            let next = format!("run `pgcapture source resume {}`", self.name);
+            return Err(wrong_state(format!("source {} is paused", self.name), next));
         }
         let (source, other) = self.upgrades.configs(&pair)?;
         let mut from = Database::connect_exclusive(&source).await?;
         let to = Database::connect_exclusive(&other).await?;
         if from.is_fenced().await? {
             let text = "the source has default_transaction_read_only set by another client";
-            return Err(failure(&WRONG_STATE, text));
+            let next = "if the database may accept writes, run ALTER DATABASE … RESET default_transaction_read_only";
+            return Err(wrong_state(text, next));
         }
         self.upgrades
             .await_new_tables(&pair.source, &mut from)
@@ -137,11 +144,18 @@ impl Run {
         for check in plan.await?.checks {
             let error_code = codes::find(&check.code).unwrap_or(&WRONG_STATE);
             if check.is_error() {
-                return Err(failure(error_code, check.text));
+                let (text, next) = (check.text, check.next);
+                return Err(SourceError::Checks {
+                    error_code,
+                    text,
+                    next,
+                });
             }
             if check.severity == CheckSeverity::Warning {
-                self.journal
-                    .warn(OperatorMessage::new(error_code, &check.text));
+                self.journal.warn(OperatorMessage {
+                    next: check.next,
+                    ..OperatorMessage::new(error_code, &check.text)
+                });
             }
         }
         let sides = Sides {
@@ -295,10 +309,7 @@ impl Run {
         while self.upgrades.followers.status(&pair.replica).state != FollowerState::Halted {
             sleep(HALT_POLL_INTERVAL).await;
         }
-        failure(
-            &WRONG_STATE,
-            format!("replica {} is halted", pair.replica.name),
-        )
+        replica_stopped(&pair.replica.name, FollowerState::Halted)
     }
 
     /// Runs the steps of the downtime. Returns the old source's last checkpoint and the start LSN

@@ -343,7 +343,7 @@ async fn check_extensions(
              the upgrade starts; check that the application does not use the others"),
         (CheckSeverity::Warning, &codes::NOT_REPLICATED, findings.missing_properties,
             "properties of the tables and sequences of extensions that are not copied",
-            "repeat your own ALTER statements in the new database before the cutover"),
+            "repeat your own ALTER statements in the other database before the switchover"),
         (CheckSeverity::Error, &codes::MISSING, findings.missing_granted,
             "privileges cannot be copied, because the new version of their extension lacks these routines",
             "in the new database, run CREATE EXTENSION with the source's SCHEMA and VERSION, and update the \

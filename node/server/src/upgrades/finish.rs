@@ -9,11 +9,11 @@ use pgcapture_actors::postgres::{Config, PgError, upgrade::Database};
 use pgcapture_engine::{
     apply::upgrade::listed,
     cluster::{OperatorMessage, Source, UpgradeCommand},
-    codes::upgrade::{LEFT_OVER, WRONG_STATE},
+    codes::upgrade::LEFT_OVER,
 };
 use tokio::time::timeout;
 
-use super::{Pair, Upgrades, failure, opening::try_cleanup};
+use super::{Pair, Upgrades, failure, opening::try_cleanup, wrong_state};
 use crate::{
     followers::Followers,
     sources::{SourceError, is_same_address},
@@ -78,14 +78,12 @@ impl Upgrades {
         let Some(holder) = holder.unwrap_or(Err(PgError::IdleTimeout { waited }))? else {
             return Ok(());
         };
-        Err(SourceError::Checks {
-            error_code: &WRONG_STATE,
-            text: format!(
-                "the upgrade was not finished: in {}, {holder}",
-                pair.replica.url
-            ),
-            next: "end that transaction or wait for it, then run the command again".to_owned(),
-        })
+        let text = format!(
+            "the upgrade was not finished: in {}, {holder}",
+            pair.replica.url
+        );
+        let next = "end that transaction or wait for it, then run the command again";
+        Err(wrong_state(text, next))
     }
 
     async fn end(&self, pair: &Pair) -> Result<Vec<OperatorMessage>, SourceError> {

@@ -73,7 +73,9 @@ async fn a_switchover_ends_when_the_replica_halts_during_it() -> Result<()> {
         .sql("BEGIN READ WRITE; INSERT INTO t VALUES (1)")
         .await?;
     harness.server.sql("INSERT INTO t VALUES (1)").await?;
-    let cutover = format!("upgrade cutover shop {LONG_DOWNTIME} # 1: PGC-U02 … is halted");
+    let cutover = format!(
+        "upgrade cutover shop {LONG_DOWNTIME} # 1: PGC-U02 … is halted … replica resume shop-upgrade"
+    );
     let conflict = async {
         let is_waiting = |it: &serde_json::Value| it.to_string().contains("compare their schemas");
         harness
