@@ -1,6 +1,6 @@
-//! Quotes user input in errors and suggested commands.
+//! Shortens and quotes user input for errors and suggested commands.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, fmt::Display};
 
 pub const EXCERPT_CHARS_MAX: usize = 300;
 
@@ -13,6 +13,22 @@ pub fn excerpt(text: &str) -> Cow<'_, str> {
         Cow::Borrowed(text)
     } else {
         Cow::Owned(start + "…")
+    }
+}
+
+/// Joins the first `count_max` items, and counts the rest.
+#[must_use]
+pub fn short_list(
+    items: impl IntoIterator<Item: Display>,
+    count_max: usize,
+    separator: &str,
+) -> String {
+    let mut items = items.into_iter().fuse();
+    let named = items.by_ref().take(count_max).map(|it| it.to_string());
+    let named = named.collect::<Vec<_>>().join(separator);
+    match items.count() {
+        0 => named,
+        more => format!("{named} and {more} more"),
     }
 }
 

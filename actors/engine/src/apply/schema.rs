@@ -12,7 +12,7 @@ use std::{
     fmt,
 };
 
-use crate::{dump::TableName, tables::coverage::sql_name};
+use crate::{dump::TableName, excerpt::short_list, tables::coverage::sql_name};
 
 /// Maximum number of differences that [`summary`] lists. The rest are only counted.
 const NAMED_MAX: usize = 20;
@@ -226,7 +226,7 @@ pub fn differences(source: &Schema, replica: &Schema) -> Vec<Difference> {
 
 fn key_order(reordered: &foreign_keys::Reordered<'_>) -> Difference {
     let entry = |keys: &[&str]| Entry {
-        definition: unquoted(&listed(keys, KEYS_NAMED_MAX, ", ")),
+        definition: unquoted(&short_list(keys, KEYS_NAMED_MAX, ", ")),
         ..Entry::default()
     };
     Difference {
@@ -250,17 +250,7 @@ pub fn table_identity(table: &TableName) -> String {
 /// Formats the differences as one line.
 #[must_use]
 pub fn summary(differences: &[Difference]) -> String {
-    listed(differences, NAMED_MAX, "; ")
-}
-
-/// Joins the first `count_max` items, and counts the rest.
-fn listed(items: &[impl fmt::Display], count_max: usize, separator: &str) -> String {
-    let named = items.iter().take(count_max).map(ToString::to_string);
-    let named = named.collect::<Vec<_>>().join(separator);
-    match items.len().saturating_sub(count_max) {
-        0 => named,
-        more => format!("{named}{separator}and {more} more"),
-    }
+    short_list(differences, NAMED_MAX, "; ")
 }
 
 /// Splits SQL into quoted identifiers, string literals and the text between them. A doubled quote

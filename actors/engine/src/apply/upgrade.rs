@@ -6,7 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::codes::{ErrorCode, source::TABLES_MISSING, upgrade as codes};
+use crate::{
+    codes::{ErrorCode, source::TABLES_MISSING, upgrade as codes},
+    excerpt::short_list,
+};
 
 /// Maximum names listed in one message. The rest are only counted.
 const NAMES_MAX: usize = 10;
@@ -231,10 +234,7 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
 /// Lists the first few names and counts the rest.
 #[must_use]
 pub fn listed(names: &[String]) -> String {
-    match names.split_at_checked(NAMES_MAX) {
-        Some((first, more @ [_, ..])) => format!("{} and {} more", first.join(", "), more.len()),
-        Some(_) | None => names.join(", "),
-    }
+    short_list(names, NAMES_MAX, ", ")
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use std::collections::HashMap;
 use pgcapture_engine::{
     codes::initial_copy as codes,
     dump::TableName,
+    excerpt::short_list,
     lsn::Lsn,
     tables::coverage::{quote_ident, sql_name},
 };
@@ -357,13 +358,9 @@ pub(super) async fn conflicting_relations(
         "SELECT name FROM unnest($1) name \
          WHERE to_regclass(name) IS NOT NULL AND to_regclass(name)::oid NOT IN ({ours})"
     );
-    let mut named: Vec<String> = connection.query_column(&sql, &[&names]).await?;
-    let more = match named.len().saturating_sub(REPORTED_MAX) {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    named.truncate(REPORTED_MAX);
-    Ok((!named.is_empty()).then(|| format!("the replica already has {}{more}", named.join(", "))))
+    let existing: Vec<String> = connection.query_column(&sql, &[&names]).await?;
+    let named = short_list(&existing, REPORTED_MAX, ", ");
+    Ok((!existing.is_empty()).then(|| format!("the replica already has {named}")))
 }
 
 /// Maps a server error from a schema statement to an error code.

@@ -9,9 +9,12 @@ use pgcapture_api::{
         ApplyView, ChangeView, RejectionView, StepState, StepView, UnlistedView, UnverifiedView,
     },
 };
-use pgcapture_engine::manifest::{
-    object::{ObjectId, Value},
-    plan::{Action, Change, Plan, Step},
+use pgcapture_engine::{
+    excerpt::short_list,
+    manifest::{
+        object::{ObjectId, Value},
+        plan::{Action, Change, Plan, Step},
+    },
 };
 use pgcapture_proto::admin::v1::check::Severity;
 
@@ -45,13 +48,7 @@ pub(super) fn title(step: &Step) -> String {
 }
 
 pub(super) fn names<'a>(ids: impl ExactSizeIterator<Item = &'a ObjectId>) -> String {
-    let more = ids.len().saturating_sub(NAMED_MAX);
-    let names: Vec<_> = ids.take(NAMED_MAX).map(ToString::to_string).collect();
-    let names = plain(&names.join(", ")).into_owned();
-    match more {
-        0 => names,
-        more => format!("{names} and {more} more"),
-    }
+    plain(&short_list(ids, NAMED_MAX, ", ")).into_owned()
 }
 
 fn ordered(step: &Step) -> Vec<&Change> {

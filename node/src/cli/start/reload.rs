@@ -13,6 +13,7 @@ use std::{
 
 use anyhow::Context as _;
 use pgcapture_config::config::{Config, read_secret};
+use pgcapture_engine::excerpt::short_list;
 use pgcapture_server::app::{self, NodeHandle};
 use serde_json::Value;
 use tokio::{
@@ -80,12 +81,7 @@ fn diff(path: &str, old: &Value, new: &Value, changed: &mut BTreeSet<String>) {
 }
 
 fn list(keys: &BTreeSet<String>) -> String {
-    let listed = keys.iter().take(LISTED_KEYS_MAX).map(String::as_str);
-    let listed = listed.collect::<Vec<_>>().join(", ");
-    match keys.len().saturating_sub(LISTED_KEYS_MAX) {
-        0 => listed,
-        more => format!("{listed} and {more} more"),
-    }
+    short_list(keys, LISTED_KEYS_MAX, ", ")
 }
 
 /// The handler of SIGHUP.

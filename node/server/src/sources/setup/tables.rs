@@ -6,6 +6,7 @@ use pgcapture_engine::{
     cluster::Source,
     codes::{node, source},
     dump::TableName,
+    excerpt::short_list,
     tables::{
         coverage::{
             Captured, Coverage, Missing, MissingReason, OWN_SCHEMA, Publication, Split,
@@ -269,11 +270,5 @@ fn split(split: &Split) -> Check {
 }
 
 fn name_list(names: &[String]) -> String {
-    let listed = names.iter().take(LISTED_TABLES_MAX);
-    let listed: Vec<_> = listed.map(String::as_str).collect();
-    let more = names.len() - listed.len();
-    match more {
-        0 => listed.join(", "),
-        more => format!("{} and {more} more", listed.join(", ")),
-    }
+    short_list(names, LISTED_TABLES_MAX, ", ")
 }
