@@ -18,6 +18,7 @@
 
 pub mod change;
 pub mod change_parser;
+pub mod former_source;
 pub mod initial_copy;
 pub mod refresh_order;
 pub mod schema;

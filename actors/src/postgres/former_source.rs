@@ -1,10 +1,9 @@
 //! Recognizes a replica that has been the source of its upgrade.
 //!
-//! Such a database has the only copy of the rows and columns that the publication filters out. A repair or a recopy
-//! must keep them.
-//!
 //! The marker is a comment on the fence's function. That function is dropped from the database that is the source
 //! after a switchover or a rehearsal, and from both when the upgrade is finished.
+
+use pgcapture_engine::apply::former_source::ReplicaOrigin;
 
 use super::{Connection, PgError, quote_literal};
 
@@ -20,7 +19,10 @@ pub(super) fn mark_sql(publication: &str) -> String {
     )
 }
 
-pub(super) async fn is_former_source(replica: &mut Connection) -> Result<bool, PgError> {
+pub(super) async fn replica_origin(replica: &mut Connection) -> Result<ReplicaOrigin, PgError> {
     let sql = format!("SELECT {FORMER_PUBLICATION} IS NOT NULL");
-    replica.query_value(&sql, &[]).await
+    Ok(match replica.query_value(&sql, &[]).await? {
+        true => ReplicaOrigin::FormerSource,
+        false => ReplicaOrigin::Copied,
+    })
 }

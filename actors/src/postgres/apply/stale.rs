@@ -16,7 +16,7 @@ use super::{Session, views::mark_readers_sql};
 use crate::postgres::{
     Config, Connection, PgError, Row,
     copy::{ALL_PAGES, CopyError, CopyTable, Plan, Snapshot, copy_pages, database_search_path},
-    former_source::{FORMER_PUBLICATION, is_former_source},
+    former_source::{FORMER_PUBLICATION, replica_origin},
     guard::{UNSAFE, delete_sql},
 };
 
@@ -289,17 +289,16 @@ impl Session {
         relid: u32,
     ) -> Result<Option<&'a str>, CopyError> {
         let failed = || CopyError::on_target("look for unpublished columns");
-        if !is_former_source(&mut self.connection)
+        let origin = replica_origin(&mut self.connection)
             .await
-            .map_err(failed())?
-        {
-            return Ok(None);
-        }
+            .map_err(failed())?;
         let sql = "SELECT attname FROM pg_attribute \
              WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum";
         let columns = self.connection.query_column::<String>(sql, &[&relid]).await;
-        match columns.map_err(failed())?.iter().find(|it| table.omits(it)) {
-            None => Ok(table.row_filter.as_deref()),
+        let mut omitted = columns.map_err(failed())?;
+        omitted.retain(|it| table.omits(it));
+        match origin.lost_by_recopy(&omitted) {
+            None => Ok(origin.row_filter(table.row_filter.as_deref())),
             Some(column) => Err(CopyError::Check {
                 error_code: &RECOPY_REJECTED,
                 what: format!(

@@ -8,8 +8,9 @@ use std::{collections::BTreeSet, mem::take};
 use bytes::BytesMut;
 use pgcapture_engine::{
     apply::{
+        former_source::{ColumnNames, ReplicaOrigin},
         muting::Muting,
-        verify::{Checksums, Difference, SchemaDifference, TableReport, VerifyResult},
+        verify::{Checksums, SchemaDifference, TableReport, VerifyResult},
     },
     dump::TableName,
     lsn::Lsn,
@@ -28,7 +29,7 @@ use crate::postgres::{
     apply::hooks::read_hooks,
     catalog,
     copy::CopyError,
-    former_source::is_former_source,
+    former_source::replica_origin,
     guard::{self, COPY_TO_STAGE, staging_sql},
     read_guard::OwnerReader,
     schema::{self, Scope},
@@ -70,8 +71,7 @@ pub(crate) struct Pair {
     at: Lsn,
     hash: Hash,
     compares_generated: bool,
-    /// Whether the replica's unpublished rows and columns must be kept.
-    is_former_source: bool,
+    origin: ReplicaOrigin,
     /// The source's triggers and rules on the replica. Empty until a repair starts, because a
     /// comparison is always rolled back.
     muting: Muting,
@@ -89,15 +89,15 @@ impl Pair {
         at: Lsn,
         compares_generated: bool,
     ) -> Result<Self, CopyError> {
-        let found = is_former_source(&mut replica.connection).await;
-        let is_former_source = found.map_err(replica.failed(READING))?;
+        let found = replica_origin(&mut replica.connection).await;
+        let origin = found.map_err(replica.failed(READING))?;
         let mut pair = Self {
             source,
             replica,
             at,
             hash: Hash::Portable,
             compares_generated,
-            is_former_source,
+            origin,
             muting: Muting::default(),
             has_owners: true,
             owner_reader: None,
@@ -295,7 +295,7 @@ impl Pair {
         let source = Relation::of(table, self.hash, filter, &source);
         let source = source.map_err(self.source.failed(READING))?;
         let mut source = source.ok_or(Stop::Altered)?;
-        let filter = filter.filter(|_| self.is_former_source);
+        let filter = self.origin.row_filter(filter);
         let replica = Relation::of(table, self.hash, filter, &replica);
         let Some(mut replica) = replica.map_err(self.replica.failed(READING))? else {
             return Err(Stop::Problem("the replica has no such table".to_owned()));
@@ -413,21 +413,16 @@ impl Pair {
         }
         let doing = "disable the source's triggers";
         self.replica.batch_execute(doing, &mute.join("; ")).await?;
-        let (shared, reason) = match self.is_former_source {
-            true => (&table.columns, "the source does not publish"),
-            false => (&source.columns, "only the replica has"),
+        let columns = ColumnNames {
+            published: &table.columns,
+            source: &source.columns,
+            replica: &replica.columns,
         };
-        let own = replica.columns.iter().find(|it| !shared.contains(it));
         let mut merge = self.declare(&relations, ranges).await?;
         while let Some(rows) = merge.next(&mut self.source, &mut self.replica).await? {
-            let is_replaced = rows.iter().any(|it| {
-                it.difference == Difference::Changed
-                    || self.is_former_source && it.replica.is_some()
-            });
-            if let Some(name) = own.filter(|_| is_replaced) {
-                return Err(Stop::Problem(format!(
-                    "changed rows would lose their value in column {name}, which {reason}"
-                )));
+            let differences = rows.iter().map(|it| it.difference);
+            if let Some(obstacle) = self.origin.repair_obstacle(columns, differences) {
+                return Err(Stop::Problem(obstacle));
             }
             let conditions = conditions(rows.into_iter().filter_map(|wrong| wrong.replica));
             for condition in conditions {

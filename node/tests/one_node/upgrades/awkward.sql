@@ -5,6 +5,7 @@ CREATE ROLE app LOGIN CONNECTION LIMIT 9 IN ROLE "the readers";
 ALTER ROLE app SET work_mem = '7MB';
 ALTER ROLE app IN DATABASE postgres SET app.key = 'secret-key';
 ALTER DATABASE postgres OWNER TO owner;
+ALTER DATABASE postgres IS_TEMPLATE true;
 ALTER DATABASE postgres SET search_path = public, "Other, too";
 REVOKE TEMPORARY ON DATABASE postgres FROM PUBLIC;
 GRANT CREATE ON DATABASE postgres TO "the readers";

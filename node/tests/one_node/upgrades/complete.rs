@@ -72,7 +72,7 @@ async fn upgrade_options_migrate_a_complex_database_from_14_to_18_and_back() -> 
         .await?;
     let globals = "SELECT concat_ws(' ', (SELECT rolpassword FROM pg_authid WHERE rolname = 'owner'), \
          (SELECT rolconnlimit FROM pg_roles WHERE rolname = 'app'), pg_has_role('app', 'the readers', 'USAGE'), \
-         (SELECT datdba::regrole FROM pg_database WHERE datname = 'postgres'), \
+         (SELECT (datdba::regrole, datistemplate) FROM pg_database WHERE datname = 'postgres'), \
          has_database_privilege('app', 'postgres', 'CREATE'), has_database_privilege('app', 'postgres', 'TEMP'), \
          has_schema_privilege('app', 'public', 'CREATE'), ARRAY(SELECT s FROM pg_db_role_setting, unnest(setconfig) s \
          WHERE s !~ 'read_only' ORDER BY 1))";

@@ -137,3 +137,27 @@ async fn the_old_database_keeps_the_rows_and_columns_that_a_partial_upgrade_leav
     assert_eq!(old.value("SELECT hidden FROM narrow").await?, "kept");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_constraint_that_rejects_rows_left_behind_does_not_delete_them() -> Result<()> {
+    let Some(old) = Server::setup().with_major(15..)? else {
+        return Ok(());
+    };
+    let (harness, new) = servers(old, Server::setup().newer()).await?;
+    let schema = "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (20); \
+         CREATE PUBLICATION p FOR TABLE t WHERE (id > 10)";
+    harness.captures(schema, "--publication p").await?;
+    let start = "source ddl install shop\nupgrade start shop --to $NEW --partial";
+    harness.node.run(start).await?;
+    assert_equal_after("cutover", &harness, &new, "SELECT max(id) FROM t").await?;
+    // The first statement makes the table stale. Any other replica would empty it for the second.
+    new.sql("ALTER TABLE t ADD n float DEFAULT random(); ALTER TABLE t ADD CHECK (id > 10)")
+        .await?;
+    let is_halted = |it: &serde_json::Value| it["trouble"].to_string().contains("PGC-A10");
+    harness
+        .node
+        .until("replica show shop-upgrade", is_halted)
+        .await?;
+    assert_eq!(harness.server.value("SELECT sum(id) FROM t").await?, "21");
+    Ok(())
+}
