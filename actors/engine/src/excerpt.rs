@@ -28,7 +28,9 @@ pub fn short_list(
     let named = named.collect::<Vec<_>>().join(separator);
     match items.count() {
         0 => named,
-        more => format!("{named} and {more} more"),
+        more if separator == ", " => format!("{named} and {more} more"),
+        // The items are clauses, and the count must not read as part of the last one.
+        more => format!("{named}{separator}and {more} more"),
     }
 }
 
@@ -45,6 +47,13 @@ pub fn shell_word(word: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_short_list_counts_the_omitted_items() {
+        assert_eq!(short_list(1..=2, 2, ", "), "1, 2");
+        assert_eq!(short_list(1..=5, 2, ", "), "1, 2 and 3 more");
+        assert_eq!(short_list(1..=5, 2, "; "), "1; 2; and 3 more");
+    }
 
     #[test]
     fn only_long_and_multi_line_texts_are_shortened() {

@@ -180,8 +180,7 @@ impl fmt::Display for Difference {
                 .map(|entry| entry.as_ref().map_or("the default", |it| &it.definition));
             let advice = match key.aspect.as_str() {
                 KEY_ORDER => {
-                    " (drop and add these keys in the source's order, on the source if the table is a partition; \
-                     for other tables, a switchover or its rehearsal corrects the order)"
+                    " (drop and add these keys in the source's order, on the source if the table is a partition)"
                 }
                 _ => "",
             };
@@ -224,9 +223,13 @@ pub fn differences(source: &Schema, replica: &Schema) -> Vec<Difference> {
     differing.chain(reordered.iter().map(key_order)).collect()
 }
 
+fn key_list(keys: &[&str]) -> String {
+    unquoted(&short_list(keys, KEYS_NAMED_MAX, ", "))
+}
+
 fn key_order(reordered: &foreign_keys::Reordered<'_>) -> Difference {
     let entry = |keys: &[&str]| Entry {
-        definition: unquoted(&short_list(keys, KEYS_NAMED_MAX, ", ")),
+        definition: key_list(keys),
         ..Entry::default()
     };
     Difference {

@@ -6,29 +6,24 @@ use super::database::{Database, TABLE_LOCKED};
 use crate::postgres::{PgError, schema::foreign_keys};
 
 impl Database {
-    /// Makes the foreign keys act in the same order as in `source`. Returns a message for each table where that fails.
+    /// Makes the foreign keys act in the same order as in `source`. Returns a warning for each table that differed.
     pub async fn reorder_foreign_keys(
         &mut self,
         source: &mut Self,
     ) -> Result<Vec<String>, PgError> {
         let wanted = foreign_keys::read(&mut source.connection).await?;
         let actual = foreign_keys::read(&mut self.connection).await?;
-        let mut failures = Vec::new();
-        for Correction { table, sql } in corrections(&wanted, &actual) {
+        let mut warnings = Vec::new();
+        for Correction { table, keys, sql } in corrections(&wanted, &actual) {
             let sql = self.mute().await?.around(&sql);
-            let reason = match self.try_alter(&sql).await {
-                Ok(true) => {
-                    tracing::info!(table, "reordered the foreign keys that reference a table");
-                    continue;
-                }
-                Ok(false) => TABLE_LOCKED.to_owned(),
-                Err(PgError::Server(error)) => error.to_string(),
+            let outcome = match self.try_alter(&sql).await {
+                Ok(true) => "were reordered, which ALTER COLUMN … TYPE can undo".to_owned(),
+                Ok(false) => format!("cannot be reordered ({TABLE_LOCKED})"),
+                Err(PgError::Server(error)) => format!("cannot be reordered ({error})"),
                 Err(error) => return Err(error),
             };
-            failures.push(format!(
-                "the foreign keys to {table} cannot be reordered in the replica: {reason}"
-            ));
+            warnings.push(format!("the foreign keys to {table} {outcome}: {keys}"));
         }
-        Ok(failures)
+        Ok(warnings)
     }
 }

@@ -33,7 +33,7 @@ impl Run {
     pub(super) async fn reorder_foreign_keys(&self, sides: &mut Sides) -> Result<(), PgError> {
         for text in sides.to.reorder_foreign_keys(&mut sides.from).await? {
             self.journal.warn(OperatorMessage {
-                next: "if the order is reported as a difference, remove this cause and run the command again".to_owned(),
+                next: "for a permanent correction, add these keys again in this order".to_owned(),
                 ..OperatorMessage::new(&SCHEMA_DIFFERS, &text)
             });
         }

@@ -265,7 +265,9 @@ async fn a_switchover_corrects_the_order_of_foreign_keys_to_a_plain_table() -> R
         let output = output.stdout + &output.stderr;
         assert!(output.contains("holds a lock"), "{output}");
         reader.sql("COMMIT").await?;
-        harness.node.run(&command).await?;
+        let warned =
+            format!("{command} # were reordered … owner on public.posts, posts_editor_fkey");
+        harness.node.run(&warned).await?;
         replica.sql(cascade).await?;
     }
     Ok(())

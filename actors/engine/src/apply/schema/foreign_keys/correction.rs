@@ -1,13 +1,17 @@
 //! Gives a replica's foreign keys the source's order by exchanging the names of their triggers.
 //!
-//! Partitions are not corrected. A later partition would get the wrong order again, and nothing would report it.
+//! Partitions are not corrected. Every new partition would get the wrong order again.
 
 use super::{Trigger, grouped, reordered};
+use crate::apply::schema::{key_list, unquoted};
 
-/// The statements that correct one referenced table. They must run in one transaction.
+/// The correction of one referenced table.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Correction {
     pub table: String,
+    /// Lists the keys whose order matters, in the source's order.
+    pub keys: String,
+    /// Must run in one transaction.
     pub sql: String,
 }
 
@@ -18,14 +22,18 @@ pub fn corrections(source: &[Trigger], replica: &[Trigger]) -> Vec<Correction> {
         let plain = triggers.iter().filter(|it| it.table == it.referenced.root);
         grouped(plain, |it| it.table.as_str())
     });
-    let tables = reordered(source, replica).into_iter().map(|it| it.table);
-    tables
-        .filter_map(|table| correction(table, wanted.get(table)?, actual.get(table)?))
-        .collect()
+    let corrections = reordered(source, replica).into_iter().filter_map(|it| {
+        Some(Correction {
+            table: unquoted(it.table),
+            keys: key_list(&it.source),
+            sql: renames(it.table, wanted.get(it.table)?, actual.get(it.table)?)?,
+        })
+    });
+    corrections.collect()
 }
 
 /// Returns `None` if the two tables have different keys.
-fn correction(table: &str, wanted: &[&Trigger], actual: &[&Trigger]) -> Option<Correction> {
+fn renames(table: &str, wanted: &[&Trigger], actual: &[&Trigger]) -> Option<String> {
     if wanted.len() != actual.len() {
         return None;
     }
@@ -39,10 +47,7 @@ fn correction(table: &str, wanted: &[&Trigger], actual: &[&Trigger]) -> Option<C
             assignments.push(rename(&temporary, &holder.name));
         }
     }
-    Some(Correction {
-        table: table.to_owned(),
-        sql: [releases, assignments].concat().join(" "),
-    })
+    Some([releases, assignments].concat().join(" "))
 }
 
 #[cfg(test)]
