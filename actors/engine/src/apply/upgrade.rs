@@ -98,7 +98,8 @@ impl Inventory {
         things.map(|((_, name), value)| (name.as_str(), value.as_str()))
     }
 
-    fn names(&self, topic: Topic) -> Vec<String> {
+    #[must_use]
+    pub fn names(&self, topic: Topic) -> Vec<String> {
         self.of(topic).map(|(name, _)| name.to_owned()).collect()
     }
 

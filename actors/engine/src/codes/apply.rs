@@ -103,7 +103,8 @@ pub const DDL_FAILED: ErrorCode = ErrorCode {
     title: "a schema change could not be replayed",
     text: "The statement succeeded on the source but fails on the replica, or its text is unknown. All \
            earlier transactions were applied. No part of this transaction was applied. After a cutover \
-           with `--partial`, the statement also applies to the rows that only the old database has.",
+           the statement also applies to rows that only the old database has, in unlogged tables or \
+           because of `--partial`.",
     next: "fix the cause on the replica; the message names it, such as a missing role, privilege, extension \
            or setting",
 };

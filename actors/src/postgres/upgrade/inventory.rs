@@ -281,6 +281,16 @@ impl Database {
         self.connection.query_value(&sql, &[]).await
     }
 
+    /// Returns those of `tables` that exist and may have rows.
+    pub async fn filled_tables(&mut self, tables: &[String]) -> Result<Vec<String>, PgError> {
+        // CASE keeps `pg_relation_size` from locking other tables.
+        let sql = format!(
+            "SELECT {NAME} FROM {RELATIONS} \
+             WHERE CASE WHEN {NAME} = ANY ($1) THEN pg_relation_size(c.oid) > 0 END ORDER BY 1"
+        );
+        self.column(&sql, &[&tables]).await
+    }
+
     /// Returns the tables whose rows a publication does not send.
     pub async fn uncaptured_tables(&mut self, publication: &str) -> Result<Vec<String>, PgError> {
         self.column(&uncaptured(), &[&publication]).await

@@ -260,6 +260,7 @@ impl Upgrades {
                 false => plan.warn(obstacle.error_code, obstacle.text),
             }
         }
+        check_unlogged_rows(&mut plan, &ours, to).await?;
         check_extensions(&mut plan, from, to, is_new).await?;
         check_features(&mut plan, source, from, to, options.is_partial).await?;
         self.check_own(&mut plan, source);
@@ -314,6 +315,26 @@ impl Upgrades {
             ));
         }
     }
+}
+
+/// The rows are not deleted, because they can be the only copy, or the user may have loaded them.
+async fn check_unlogged_rows(
+    plan: &mut SourcePlan,
+    source: &Inventory,
+    to: &mut Database,
+) -> Result<(), PgError> {
+    let filled = to.filled_tables(&source.names(Topic::Unlogged)).await?;
+    if !filled.is_empty() {
+        let text = format!(
+            "unlogged tables that keep possibly outdated rows in the other database: {}",
+            listed(&filled)
+        );
+        let next = "to empty them, run there: BEGIN READ WRITE; SET LOCAL session_replication_role = replica; \
+                    TRUNCATE …; COMMIT";
+        let check = Check::with_code(CheckSeverity::Warning, &codes::NOT_REPLICATED, text);
+        plan.checks.push(check.next(next));
+    }
+    Ok(())
 }
 
 async fn check_extensions(

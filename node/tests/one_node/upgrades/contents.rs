@@ -161,3 +161,28 @@ async fn a_constraint_that_rejects_rows_left_behind_does_not_delete_them() -> Re
     assert_eq!(harness.server.value("SELECT sum(id) FROM t").await?, "21");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switchover_names_the_unlogged_tables_that_keep_outdated_rows() -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY); \
+         CREATE UNLOGGED TABLE cache AS SELECT 1 AS id; \
+         CREATE TABLE jobs (id int PRIMARY KEY); INSERT INTO jobs VALUES (1)";
+    let (harness, _new) = upgrading(schema).await?;
+    let (old, node) = (&harness.server, &harness.node);
+    old.sql("ALTER TABLE jobs SET UNLOGGED").await?;
+    let warning = "outdated rows in the other database:";
+    node.run(&format!(
+        "upgrade cutover shop {LONG_DOWNTIME} # {warning} public.jobs … TRUNCATE
+         upgrade rehearse shop {LONG_DOWNTIME} # {warning} public.cache, public.jobs"
+    ))
+    .await?;
+    old.sql(
+        "BEGIN READ WRITE; SET LOCAL session_replication_role = replica; TRUNCATE cache; COMMIT",
+    )
+    .await?;
+    node.run(&format!(
+        "upgrade rollback shop {LONG_DOWNTIME} # {warning} public.jobs"
+    ))
+    .await?;
+    Ok(())
+}
