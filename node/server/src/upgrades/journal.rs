@@ -8,6 +8,9 @@ use std::{
 use pgcapture_engine::{cluster::OperatorMessage, lsn::PgTime};
 use tokio::time::Instant;
 
+/// The warnings are stored in the cluster state, and there can be one for each table or view.
+const WARNINGS_MAX: usize = 50;
+
 #[derive(Clone, Copy, Debug)]
 pub struct SwitchoverOptions {
     /// The switchover is aborted once writes have been blocked for this long.
@@ -56,10 +59,7 @@ impl Journal {
 
     /// Records a warning to report when the switchover ends. Duplicates are ignored.
     pub(super) fn warn(&self, warning: OperatorMessage) {
-        let mut warnings = locked(&self.warnings);
-        if !warnings.contains(&warning) {
-            warnings.push(warning);
-        }
+        add_warning(&mut locked(&self.warnings), warning);
     }
 
     pub(super) fn warnings(&self) -> Vec<OperatorMessage> {
@@ -96,7 +96,44 @@ impl Journal {
     }
 }
 
+fn add_warning(warnings: &mut Vec<OperatorMessage>, warning: OperatorMessage) {
+    if warnings.contains(&warning) {
+        return;
+    }
+    if warnings.len() < WARNINGS_MAX {
+        warnings.push(warning);
+        return;
+    }
+    let OperatorMessage { code, text, next } = warning;
+    tracing::warn!(code, next, "{text}");
+    if warnings.len() == WARNINGS_MAX {
+        warnings.push(OperatorMessage {
+            code,
+            text: format!("there are more than {WARNINGS_MAX} warnings"),
+            next: "read the others in the log of the node that ran the switchover".to_owned(),
+        });
+    }
+}
+
 /// Ignores lock poisoning: a panic under the lock leaves the value intact.
 fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
     value.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use pgcapture_engine::codes::upgrade::NOT_REPLICATED;
+
+    use super::*;
+
+    #[test]
+    fn warnings_beyond_the_limit_are_replaced_by_one_notice() {
+        let mut warnings = Vec::new();
+        for number in 0..400 {
+            let text = (number / 2).to_string();
+            add_warning(&mut warnings, OperatorMessage::new(&NOT_REPLICATED, &text));
+        }
+        let last: Vec<_> = warnings.iter().skip(49).map(|it| &it.text).collect();
+        assert_eq!(last, ["49", "there are more than 50 warnings"]);
+    }
 }
