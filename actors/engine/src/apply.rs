@@ -12,6 +12,7 @@
 //! - [`fallback`] chooses what to try when replayed DDL fails.
 //! - [`renames`] remembers the renames that replayed DDL may need undone.
 //! - [`role_clause`] decides which routines may be defined with a `SET role` clause.
+//! - [`superusers`] decides which roles may act as the replica's superusers.
 //! - [`muting`] disables the triggers that must not fire.
 //! - [`conflict`] resolves changes that conflict with the replica.
 //! - [`recovery`] determines how far a promoted standby had applied the change log.
@@ -48,6 +49,7 @@ pub mod grants;
 pub mod partial_schema;
 pub mod renames;
 pub mod role_clause;
+pub mod superusers;
 
 pub mod muting;
 

@@ -36,7 +36,6 @@ use crate::postgres::{
     apply::{REPLAY_ROLE, ReplayEffects, RowsWritten},
     catalog::published_tables,
     ddl::is_superuser,
-    quote_ident,
 };
 
 /// Maximum number of objects or facts listed in a conflict.
@@ -112,14 +111,12 @@ impl Writer<'_> {
         &mut self,
         statement: &Statement<'_>,
     ) -> Result<Vec<RowsWritten>, Abort> {
-        if let Some(author) = self.promoted_author(statement).await? {
-            let what = format!(
-                "{}: its author {} is a superuser only on the replica; run ALTER ROLE {1} NOSUPERUSER there",
-                statement.tag,
-                quote_ident(author)
-            );
-            self.handle_ddl_conflict(statement.at, ConflictKind::Ddl { what })
-                .await?;
+        let is_restricted = statement.effects.is_some_and(|it| !it.superuser);
+        let author = statement.context.role.as_deref().filter(|_| is_restricted);
+        if self
+            .rejects_author(statement.at, statement.tag, author)
+            .await?
+        {
             return Ok(Vec::new());
         }
         let mut undone = Vec::new();
@@ -140,22 +137,30 @@ impl Writer<'_> {
         Ok(rows)
     }
 
-    /// Returns the statement's author if that role would gain a superuser's rights on the replica.
-    async fn promoted_author<'s>(
+    /// Reports a conflict, and returns true, if the author would gain a superuser's privileges on the replica.
+    /// `author` is `None` for a superuser of the source.
+    async fn rejects_author(
         &mut self,
-        statement: &Statement<'s>,
-    ) -> Result<Option<&'s str>, Abort> {
-        let is_restricted =
-            self.options.has_owners && statement.effects.is_some_and(|it| !it.superuser);
-        let Some(author) = statement.context.role.as_deref().filter(|_| is_restricted) else {
-            return Ok(None);
+        at: Checkpoint,
+        tag: &str,
+        author: Option<&str>,
+    ) -> Result<bool, Abort> {
+        let Some(author) = author.filter(|_| self.options.has_owners) else {
+            return Ok(false);
         };
         self.begin_ddl().await?;
-        Ok(self
-            .session
-            .is_demotable_superuser(author)
-            .await?
-            .then_some(author))
+        let superuser = self.session.superuser(author).await?;
+        let Some(role) = superuser.filter(|it| !it.is_trusted()) else {
+            return Ok(false);
+        };
+        let what = format!(
+            "{tag}: its author {} is a superuser only on the replica; run there: {}",
+            role.identifier,
+            role.correction()
+        );
+        self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
+            .await?;
+        Ok(true)
     }
 
     /// Undoes one more rename that may have committed after the statement ran, and adds it to
@@ -431,6 +436,9 @@ impl Writer<'_> {
     ) -> Result<Vec<RowsWritten>, Abort> {
         self.begin_ddl().await?;
         let author = self.restricted_author(login).await?;
+        if self.rejects_author(at, tag, author.as_deref()).await? {
+            return Ok(Vec::new());
+        }
         let is_partial = self.options.upstream.is_some() && !self.options.has_owners;
         let mut sql = match is_partial {
             true => without_grants(sql, author.is_none()),

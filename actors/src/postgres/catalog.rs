@@ -25,7 +25,6 @@ mod waits;
 pub(in crate::postgres) use self::{
     new_slot::enable_failover,
     schemas::SCHEMAS,
-    server::demotable_superusers,
     slots::{STAND_IN_SUFFIX, current_slot, stand_in_name},
     spares::{publication_names, spare_members, spares, with_spares},
     tables::is_key,

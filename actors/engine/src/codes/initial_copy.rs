@@ -21,6 +21,7 @@ pub const ALL: &[&ErrorCode] = &[
     &SUPERUSER_CODE,
     &SCHEMA_CHANGED,
     &OID_COLUMNS,
+    &PROMOTED_ROLE,
 ];
 
 pub const NO_TOOLS: ErrorCode = ErrorCode {
@@ -156,8 +157,7 @@ pub const DATABASE_PRIVILEGES: ErrorCode = ErrorCode {
     title: "a role has different privileges on the replica's database than on the source's",
     text: "DDL is replayed as the role that originally ran it. The database's owner and grants are not \
            copied, so the replica halts when that role creates a schema. On PostgreSQL 15 and later, it \
-           also halts when the owner creates a table in schema public. The DDL of a role that is a \
-           superuser only on the replica halts the replica too, so that the role gains no rights.",
+           also halts when the owner creates a table in schema public.",
     next: "run the statements shown in the warning on the replica",
 };
 
@@ -170,7 +170,8 @@ pub const SUPERUSER_CODE: ErrorCode = ErrorCode {
            The code has not run.",
     next: "on the source, give the object to the named role: ALTER TABLE NAME OWNER TO ROLE; or review the \
            tables, domains and functions of that role that it uses, and give them to a superuser; for a \
-           constraint, follow the message; the copy is retried automatically",
+           constraint, follow the message; for a role that is a superuser only on the replica, run the \
+           statement of the warning PGC-I19; the copy is retried automatically",
 };
 
 pub const SCHEMA_CHANGED: ErrorCode = ErrorCode {
@@ -190,4 +191,14 @@ pub const OID_COLUMNS: ErrorCode = ErrorCode {
            object's name, but later changes carry the OID, which identifies another object or none on the \
            replica.",
     next: "store the names as text, or run `pgcapture replica recopy NAME TABLE` after such a column changes",
+};
+
+pub const PROMOTED_ROLE: ErrorCode = ErrorCode {
+    code: "PGC-I19",
+    title: "a role is a superuser on the replica, but not on its source",
+    text: "A replica with the whole schema runs a role's DDL, and the code in its tables, as the role with the \
+           same name. To keep the source's role from gaining privileges, its DDL halts the replica, and the \
+           initial copy refuses its code. After a cutover, the old database is the replica.",
+    next: "make the role NOSUPERUSER on the replica; or, if everyone who can act as it on the source may be a \
+           superuser on the replica, run there: ALTER ROLE NAME SET pgcapture.replay_as_superuser = on",
 };

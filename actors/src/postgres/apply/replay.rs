@@ -7,16 +7,16 @@
 use pgcapture_engine::apply::{
     ddl::Context,
     effects::{DroppedObject, Object},
+    superusers::Superuser,
 };
 use serde_json::json;
 
 use super::Session;
 use crate::postgres::{
     PgError, Row,
-    catalog::demotable_superusers,
     ddl::FACTS,
     guard::{self, replay_role::CLOSE_DEFINERS},
-    quote_ident, quote_literal,
+    quote_ident, quote_literal, superusers,
 };
 
 /// The wrapper function that runs a statement. It applies only the settings that the event triggers
@@ -272,9 +272,9 @@ impl Session {
         Ok(facts)
     }
 
-    pub(crate) async fn is_demotable_superuser(&mut self, role: &str) -> Result<bool, PgError> {
-        let roles = demotable_superusers(&mut self.connection).await?;
-        Ok(roles.iter().any(|it| it == role))
+    pub(crate) async fn superuser(&mut self, role: &str) -> Result<Option<Superuser>, PgError> {
+        let superusers = superusers::read(&mut self.connection).await?;
+        Ok(superusers.into_iter().find(|it| it.name == role))
     }
 
     /// Returns whether any of the objects exists.

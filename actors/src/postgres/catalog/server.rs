@@ -16,16 +16,6 @@ pub fn can_decode(version: u32, wal_level: &str) -> bool {
     wal_level == "logical" || wal_level == "replica" && version >= RAISES_WAL_LEVEL_SINCE
 }
 
-/// Lists the superusers other than the session's role and the bootstrap superuser, which both must
-/// remain superusers.
-pub(crate) async fn demotable_superusers(
-    connection: &mut Connection,
-) -> Result<Vec<String>, PgError> {
-    let sql =
-        "SELECT rolname FROM pg_roles WHERE rolsuper AND oid >= 16384 AND rolname <> session_user";
-    connection.query_column(sql, &[]).await
-}
-
 /// Reads the clock that gives transactions their commit times.
 pub async fn server_time(connection: &mut Connection) -> Result<PgTime, PgError> {
     let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::int8";

@@ -13,6 +13,7 @@ use crate::postgres::{
     Config, Connection, PgError, Replication,
     apply::position::{self, PositionError},
     catalog::{ServerInfo, oid_columns_sql, server_info},
+    superusers::promoted_roles_warning,
 };
 
 /// Checks the `CREATE` privilege on the database and on those schemas in `$1` that exist. `public`
@@ -54,6 +55,13 @@ impl Finding {
             error_code: Some(error_code),
             text: text.into(),
             is_warning: false,
+        }
+    }
+
+    fn warning(error_code: &'static ErrorCode, text: String) -> Self {
+        Self {
+            is_warning: true,
+            ..Self::failed(error_code, text)
         }
     }
 }
@@ -128,28 +136,34 @@ pub async fn preflight(
             "columns that store OIDs, which differ on the replica: {}",
             listed(&columns)
         );
-        findings.push(Finding {
-            is_warning: true,
-            ..Finding::failed(&codes::OID_COLUMNS, text)
-        });
+        findings.push(Finding::warning(&codes::OID_COLUMNS, text));
     }
     if plan.is_whole {
-        let missing = whole::privilege_corrections(&mut on_source, &mut on_replica).await;
-        let missing = missing.map_err(CopyError::on_target("compare the database privileges"))?;
-        if !missing.is_empty() {
-            let text = format!(
-                "replayed DDL may fail until you run on the replica: {}",
-                missing.join(" ")
-            );
-            findings.push(Finding {
-                is_warning: true,
-                ..Finding::failed(&codes::DATABASE_PRIVILEGES, text)
-            });
-        }
+        let checked = check_authors(&mut findings, &mut on_source, &mut on_replica).await;
+        checked.map_err(CopyError::on_target("compare the privileges of roles"))?;
     }
     let judged = check_replica(&mut findings, &mut on_replica, &plan).await;
     judged.map_err(CopyError::on_target("inspect the database"))?;
     Ok(findings)
+}
+
+/// Warns of the roles whose DDL the replica would reject.
+async fn check_authors(
+    findings: &mut Vec<Finding>,
+    source: &mut Connection,
+    replica: &mut Connection,
+) -> Result<(), PgError> {
+    let promoted = promoted_roles_warning(source, replica, "the replica").await?;
+    findings.extend(promoted.map(|text| Finding::warning(&codes::PROMOTED_ROLE, text)));
+    let missing = whole::privilege_corrections(source, replica).await?;
+    if !missing.is_empty() {
+        let text = format!(
+            "replayed DDL may fail until you run on the replica: {}",
+            missing.join(" ")
+        );
+        findings.push(Finding::warning(&codes::DATABASE_PRIVILEGES, text));
+    }
+    Ok(())
 }
 
 /// Begins a read-only transaction and plans the copy. A lock timeout reports who holds the locks.

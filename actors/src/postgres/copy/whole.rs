@@ -7,7 +7,7 @@ use super::{
     CopyError, Plan, Refreshes, Scope, code_entries::entries_sql, locale::adopt_monetary_locale,
     superuser_code,
 };
-use crate::postgres::{Connection, PgError, catalog::demotable_superusers, quote_literal};
+use crate::postgres::{Connection, PgError, quote_literal, superusers};
 
 /// Maximum number of names in one message.
 const REPORTED_MAX: usize = 20;
@@ -317,7 +317,7 @@ async fn unwritable_tables(
 }
 
 /// Returns the statements that give roles the create privileges that they have on the source's
-/// database but lack on the replica's, and that demote roles which are superusers only on the replica.
+/// database but lack on the replica's.
 pub(super) async fn privilege_corrections(
     source: &mut Connection,
     replica: &mut Connection,
@@ -325,10 +325,9 @@ pub(super) async fn privilege_corrections(
     let creators = "SELECT rolname AS name, r.oid = datdba AS is_owner FROM pg_database d, pg_roles r \
          WHERE datname = current_database() AND NOT rolsuper AND (r.oid = datdba \
           OR r.oid IN (SELECT grantee FROM aclexplode(datacl) WHERE privilege_type = 'CREATE')) ORDER BY 1";
-    let superusers = demotable_superusers(replica).await?;
-    let demotions = "SELECT format('ALTER ROLE %I NOSUPERUSER;', rolname) FROM pg_roles \
-         WHERE NOT rolsuper AND rolname::text = ANY ($1) ORDER BY 1";
-    let mut statements: Vec<String> = source.query_column(demotions, &[&superusers]).await?;
+    let mut demoted = superusers::read(replica).await?;
+    demoted.retain(|it| !it.is_required && !it.is_trusted());
+    let mut statements = Vec::new();
     for creator in source.query(creators, &[]).await? {
         let (statement, has_it) = match creator.get::<bool>("is_owner")? {
             true => (
@@ -346,7 +345,7 @@ pub(super) async fn privilege_corrections(
         );
         let name: String = creator.get("name")?;
         // Until it is demoted, a superuser appears to have every privilege.
-        let is_demoted = superusers.contains(&name);
+        let is_demoted = demoted.iter().any(|it| it.name == name);
         statements.extend(
             replica
                 .query_column::<String>(&sql, &[&name, &is_demoted])

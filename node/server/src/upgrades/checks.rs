@@ -10,6 +10,7 @@ use pgcapture_actors::{
         catalog::{self, PreflightRequest, preflight},
         copy::unsupported,
         ddl::{DdlRecorder, ddl_capture},
+        superusers::promoted_roles_warning,
         upgrade::{Database, Globals},
     },
 };
@@ -17,7 +18,11 @@ use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
     apply::upgrade::{Inventory, Topic, listed, obstacles},
     cluster::{Origin, Source},
-    codes::{initial_copy::NOT_EMPTY, source::SLOT_OTHER_PLUGIN, upgrade as codes},
+    codes::{
+        initial_copy::{NOT_EMPTY, PROMOTED_ROLE},
+        source::SLOT_OTHER_PLUGIN,
+        upgrade as codes,
+    },
     tables::coverage::{MissingReason, TableSpec, evaluate},
 };
 use tokio::time::{Instant, sleep};
@@ -260,6 +265,7 @@ impl Upgrades {
                 false => plan.warn(obstacle.error_code, obstacle.text),
             }
         }
+        check_superusers(&mut plan, from, to).await?;
         check_unlogged_rows(&mut plan, &ours, to).await?;
         check_extensions(&mut plan, from, to, is_new).await?;
         check_features(&mut plan, source, from, to, options.is_partial).await?;
@@ -315,6 +321,22 @@ impl Upgrades {
             ));
         }
     }
+}
+
+/// Checks both directions, because a switchover reverses the replication.
+async fn check_superusers(
+    plan: &mut SourcePlan,
+    from: &mut Database,
+    to: &mut Database,
+) -> Result<(), PgError> {
+    let (from, to) = (from.connection(), to.connection());
+    let before = promoted_roles_warning(from, to, "the other server").await?;
+    let after = promoted_roles_warning(to, from, "the source's server").await?;
+    let after = after.map(|text| format!("after a switchover: {text}"));
+    for text in before.into_iter().chain(after) {
+        plan.warn(&PROMOTED_ROLE, text);
+    }
+    Ok(())
 }
 
 /// The rows are not deleted, because they can be the only copy, or the user may have loaded them.

@@ -7,7 +7,9 @@ use pgcapture_engine::{
     apply::upgrade::listed,
     cluster::{Source, UpgradeCommand},
     codes::{
-        initial_copy::{DATABASE_PRIVILEGES, OID_COLUMNS, REFERS_TO_UNCAPTURED, ROLE_MISSING},
+        initial_copy::{
+            DATABASE_PRIVILEGES, OID_COLUMNS, PROMOTED_ROLE, REFERS_TO_UNCAPTURED, ROLE_MISSING,
+        },
         upgrade::LEFT_BEHIND,
     },
 };
@@ -70,9 +72,9 @@ impl Upgrades {
         // Run this first, because it rejects a secret that is not in the node's allowlist.
         let mut copy = self.followers.add(spec.clone(), true).await?;
         // The upgrade reports these findings itself, and may copy the database's owner and grants.
-        copy.checks.retain(|check| {
-            check.code != DATABASE_PRIVILEGES.code && check.code != OID_COLUMNS.code
-        });
+        let repeated = [DATABASE_PRIVILEGES, OID_COLUMNS, PROMOTED_ROLE].map(|it| it.code);
+        copy.checks
+            .retain(|check| !repeated.contains(&&*check.code));
         let other = spec.connection()?;
         let is_new = copy.follower.is_none();
         let mut plan = Box::pin(self.check(&source, &other, is_new, options)).await?;

@@ -2,7 +2,7 @@
 
 use pgcapture_harness::Result;
 
-use super::pair::Pair;
+use super::pair::{ADD, Pair};
 
 const SCHEMA: &str =
     "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, tenant int)";
@@ -42,7 +42,7 @@ async fn an_author_who_is_a_superuser_only_on_the_replica_halts_it() -> Result<(
     .await?;
     let (source, replica) = (&pair.harness.server, &pair.replica);
     replica.sql("CREATE ROLE app SUPERUSER").await?;
-    pair.follow("--whole-schema # PGC-I15 … ALTER ROLE app NOSUPERUSER;")
+    pair.follow("--whole-schema # PGC-I19 … ALTER ROLE app NOSUPERUSER;")
         .await?;
     source
         .sql("SET ROLE app; GRANT SELECT ON t TO public; RESET ROLE")
@@ -53,6 +53,44 @@ async fn an_author_who_is_a_superuser_only_on_the_replica_halts_it() -> Result<(
     pair.until_applied().await?;
     let is_public = "SELECT has_table_privilege('public', 't', 'SELECT')";
     assert_eq!(replica.value(is_public).await?, "f");
+    Ok(())
+}
+
+/// This is the case when a managed service's `postgres` is replicated to another server.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_with_the_name_of_the_replicas_login_must_be_trusted_first() -> Result<()> {
+    let code = "CREATE ROLE admin; ALTER TABLE t OWNER TO admin; \
+         ALTER TABLE t ADD CHECK (set_config('app.checked', 'yes', true) <> '')";
+    let mut pair = Pair::of(&format!("{SCHEMA}; {code}"), "").await?;
+    let url = pair
+        .replica
+        .url("postgres")
+        .replacen("postgres@", "admin@", 1);
+    pair.harness.node.set("REPLICA", &url);
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    replica.sql("CREATE ROLE admin SUPERUSER LOGIN").await?;
+    let trust = "ALTER ROLE admin SET pgcapture.replay_as_superuser = on";
+    let refused = "table public.t (code of role admin, a superuser only on the replica)";
+    for expected in [refused, trust] {
+        node.run(&format!("{ADD} --whole-schema # 3: {expected}"))
+            .await?;
+    }
+    replica.sql(trust).await?;
+    pair.follow("--whole-schema").await?;
+    source
+        .sql("SET ROLE admin; ALTER TABLE t ADD a int")
+        .await?;
+    pair.until_applied().await?;
+
+    replica.sql("ALTER ROLE admin RESET ALL").await?;
+    source
+        .sql("SET ROLE admin; ALTER TABLE t ADD b int")
+        .await?;
+    pair.until("halted", trust).await?;
+    replica.sql(trust).await?;
+    node.run("replica resume r1").await?;
+    pair.until_applied().await?;
+    assert_eq!(replica.value("SELECT count(a + b) FROM t").await?, "0");
     Ok(())
 }
 

@@ -109,3 +109,16 @@ async fn strict_plpgsql_checks_do_not_prevent_ddl_capture_or_replay() -> Result<
     harness.server.sql(migration).await?;
     assert_equal_after("cutover", &harness, &new, "SELECT n FROM late").await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plan_names_the_roles_that_are_superusers_on_only_one_server() -> Result<()> {
+    let (harness, new) = servers(Server::setup(), Server::setup()).await?;
+    let schema =
+        "CREATE TABLE t (id int PRIMARY KEY); CREATE ROLE rising; CREATE ROLE falling SUPERUSER";
+    harness.captures(schema, "").await?;
+    new.sql("CREATE ROLE rising SUPERUSER; CREATE ROLE falling")
+        .await?;
+    let plan = "upgrade plan shop --to $NEW # PGC-I19 … only on the other server … ALTER ROLE rising NOSUPERUSER; \
+                … only on the source's server … ALTER ROLE falling NOSUPERUSER;";
+    harness.node.run(plan).await.map(drop)
+}
