@@ -20,6 +20,7 @@ use pgcapture_engine::{
         },
         renames::Rename,
         role_clause::only_sets_role,
+        superusers::describe,
     },
     checkpoint::Checkpoint,
     dump::TableName,
@@ -36,6 +37,7 @@ use crate::postgres::{
     apply::{REPLAY_ROLE, ReplayEffects, RowsWritten},
     catalog::published_tables,
     ddl::is_superuser,
+    superusers::namesakes,
 };
 
 /// Maximum number of objects or facts listed in a conflict.
@@ -149,15 +151,11 @@ impl Writer<'_> {
             return Ok(false);
         };
         self.begin_ddl().await?;
-        let superuser = self.session.superuser(author).await?;
-        let Some(role) = superuser.filter(|it| !it.is_trusted()) else {
+        let superusers = self.session.untrusted_superusers().await?;
+        let Some(role) = superusers.iter().find(|it| it.name == author) else {
             return Ok(false);
         };
-        let what = format!(
-            "{tag}: its author {} is a superuser only on the replica; run there: {}",
-            role.identifier,
-            role.correction()
-        );
+        let what = format!("{tag}: its author {}", describe(&[role], "the replica"));
         self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
             .await?;
         Ok(true)
@@ -489,6 +487,12 @@ impl Writer<'_> {
         effects: &Effects,
     ) -> Result<(), Abort> {
         self.begin_ddl().await?;
+        if let Some(owners) = self.promoted_owners(effects).await? {
+            let what = format!("REASSIGN OWNED: {owners}");
+            return self
+                .handle_ddl_conflict(at, ConflictKind::Ddl { what })
+                .await;
+        }
         self.savepoint().await?;
         let result = self.session.reassign(effects).await;
         match self.undo_if_rejected(result).await? {
@@ -499,6 +503,21 @@ impl Writer<'_> {
                     .await
             }
         }
+    }
+
+    /// Describes the new owners that are superusers only on the replica. A notice does not record whether they are
+    /// superusers on the source.
+    async fn promoted_owners(&mut self, effects: &Effects) -> Result<Option<String>, Abort> {
+        let mut superusers = self.session.untrusted_superusers().await?;
+        superusers.retain(|role| effects.owners.iter().any(|it| it.owner == role.name));
+        let upstream = self.options.upstream.as_ref();
+        let Some(upstream) = upstream.filter(|_| !superusers.is_empty()) else {
+            return Ok(None);
+        };
+        let ordinary = namesakes(&mut upstream.connect().await?, &superusers).await?;
+        let mut promoted = Vec::from_iter(&superusers);
+        promoted.retain(|role| ordinary.iter().any(|it| it.name == role.name));
+        Ok((!promoted.is_empty()).then(|| describe(&promoted, "the replica")))
     }
 
     pub(super) async fn handle_ddl_conflict(

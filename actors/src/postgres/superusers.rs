@@ -1,6 +1,6 @@
-//! Reads the superusers that [`pgcapture_engine::apply::superusers`] evaluates.
+//! Reads the roles that [`pgcapture_engine::apply::superusers`] evaluates.
 
-use pgcapture_engine::apply::superusers::{Superuser, warning};
+use pgcapture_engine::apply::superusers::{self, Copied, OrdinaryRole, Promotions, Superuser};
 
 use super::{Connection, PgError};
 
@@ -8,6 +8,15 @@ const SUPERUSERS: &str = "SELECT rolname AS name, quote_ident(rolname) AS identi
      oid < 16384 OR rolname = session_user AS is_required, \
      ARRAY(SELECT setting FROM unnest(rolconfig) setting WHERE setting ILIKE 'pgcapture.%') AS settings \
      FROM pg_roles WHERE rolsuper ORDER BY 1";
+
+/// Temporary objects and pgcapture's own objects are not copied.
+const ORDINARY_ROLES: &str = "SELECT rolname AS name, \
+     EXISTS (SELECT FROM pg_auth_members WHERE roleid = r.oid) AS has_members, r.oid IN (\
+      SELECT owner_id FROM (\
+       SELECT relowner, relnamespace FROM pg_class UNION SELECT proowner, pronamespace FROM pg_proc \
+       UNION SELECT typowner, typnamespace FROM pg_type) o (owner_id, schema_id) \
+      JOIN pg_namespace n ON n.oid = schema_id WHERE nspname !~ '^(pg_|pgcapture$)') AS owns_objects \
+     FROM pg_roles r WHERE NOT rolsuper AND rolname = ANY ($1::name[])";
 
 pub(crate) async fn read(replica: &mut Connection) -> Result<Vec<Superuser>, PgError> {
     let rows = replica.query(SUPERUSERS, &[]).await?;
@@ -22,15 +31,31 @@ pub(crate) async fn read(replica: &mut Connection) -> Result<Vec<Superuser>, PgE
     superusers.collect()
 }
 
-/// Describes the roles whose DDL `replica` rejects, because they are superusers only there. `place` names the replica.
-pub async fn promoted_roles_warning(
+/// Returns the source's ordinary roles that have the name of one of `superusers`.
+pub(crate) async fn namesakes(
+    source: &mut Connection,
+    superusers: &[Superuser],
+) -> Result<Vec<OrdinaryRole>, PgError> {
+    let names = Vec::from_iter(superusers.iter().map(|it| it.name.as_str()));
+    let rows = source.query(ORDINARY_ROLES, &[&names]).await?;
+    let roles = rows.iter().map(|row| {
+        Ok(OrdinaryRole {
+            name: row.get("name")?,
+            owns_objects: row.get("owns_objects")?,
+            has_members: row.get("has_members")?,
+        })
+    });
+    roles.collect()
+}
+
+/// Reports the roles that are superusers only on `replica`. `place` names the replica in the messages.
+pub async fn promotions(
     source: &mut Connection,
     replica: &mut Connection,
+    copied: Copied,
     place: &str,
-) -> Result<Option<String>, PgError> {
-    let superusers = read(replica).await?;
-    let names = Vec::from_iter(superusers.iter().map(|it| it.name.clone()));
-    let sql = "SELECT rolname FROM pg_roles WHERE NOT rolsuper AND rolname = ANY ($1::name[])";
-    let ordinary: Vec<String> = source.query_column(sql, &[&names]).await?;
-    Ok(warning(&superusers, &ordinary, place))
+) -> Result<Promotions, PgError> {
+    let found = read(replica).await?;
+    let ordinary = namesakes(source, &found).await?;
+    Ok(superusers::promotions(&found, &ordinary, copied, place))
 }

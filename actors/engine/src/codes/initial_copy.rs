@@ -170,8 +170,7 @@ pub const SUPERUSER_CODE: ErrorCode = ErrorCode {
            The code has not run.",
     next: "on the source, give the object to the named role: ALTER TABLE NAME OWNER TO ROLE; or review the \
            tables, domains and functions of that role that it uses, and give them to a superuser; for a \
-           constraint, follow the message; for a role that is a superuser only on the replica, run the \
-           statement of the warning PGC-I19; the copy is retried automatically",
+           constraint, follow the message; the copy is retried automatically",
 };
 
 pub const SCHEMA_CHANGED: ErrorCode = ErrorCode {
@@ -196,9 +195,9 @@ pub const OID_COLUMNS: ErrorCode = ErrorCode {
 pub const PROMOTED_ROLE: ErrorCode = ErrorCode {
     code: "PGC-I19",
     title: "a role is a superuser on the replica, but not on its source",
-    text: "A replica with the whole schema runs a role's DDL, and the code in its tables, as the role with the \
-           same name. To keep the source's role from gaining privileges, its DDL halts the replica, and the \
-           initial copy refuses its code. After a cutover, the old database is the replica.",
+    text: "A replica with the whole schema runs a role's DDL, and the code in its objects, as the role with the \
+           same name. To keep the source's role from gaining privileges, its objects and members are not \
+           copied, and its DDL halts the replica. After a cutover, the old database is the replica.",
     next: "make the role NOSUPERUSER on the replica; or, if everyone who can act as it on the source may be a \
            superuser on the replica, run there: ALTER ROLE NAME SET pgcapture.replay_as_superuser = on",
 };

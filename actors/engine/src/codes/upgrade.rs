@@ -76,7 +76,7 @@ pub const CANNOT_FENCE: ErrorCode = ErrorCode {
            with triggers and terminates its sessions. This requires the database owner's privileges. \
            Fencing does not stop a PostgreSQL subscription or a prepared transaction.",
     next: "use a superuser, or a role that owns the database, is a member of pg_signal_backend and may set \
-           session_replication_role; disable subscriptions, reset the role settings that the message names, \
+           session_replication_role (which PostgreSQL 14 cannot grant); disable subscriptions, reset the role settings that the message names, \
            and commit or roll back prepared transactions",
 };
 

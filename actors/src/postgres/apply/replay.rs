@@ -272,9 +272,10 @@ impl Session {
         Ok(facts)
     }
 
-    pub(crate) async fn superuser(&mut self, role: &str) -> Result<Option<Superuser>, PgError> {
-        let superusers = superusers::read(&mut self.connection).await?;
-        Ok(superusers.into_iter().find(|it| it.name == role))
+    pub(crate) async fn untrusted_superusers(&mut self) -> Result<Vec<Superuser>, PgError> {
+        let mut found = superusers::read(&mut self.connection).await?;
+        found.retain(|it| !it.is_trusted());
+        Ok(found)
     }
 
     /// Returns whether any of the objects exists.

@@ -13,7 +13,6 @@ use crate::postgres::{
     Config, Connection, PgError, Replication,
     apply::position::{self, PositionError},
     catalog::{ServerInfo, oid_columns_sql, server_info},
-    superusers::promoted_roles_warning,
 };
 
 /// Checks the `CREATE` privilege on the database and on those schemas in `$1` that exist. `public`
@@ -139,8 +138,7 @@ pub async fn preflight(
         findings.push(Finding::warning(&codes::OID_COLUMNS, text));
     }
     if plan.is_whole {
-        let checked = check_authors(&mut findings, &mut on_source, &mut on_replica).await;
-        checked.map_err(CopyError::on_target("compare the privileges of roles"))?;
+        check_authors(&mut findings, &mut on_source, &mut on_replica).await?;
     }
     let judged = check_replica(&mut findings, &mut on_replica, &plan).await;
     judged.map_err(CopyError::on_target("inspect the database"))?;
@@ -152,10 +150,11 @@ async fn check_authors(
     findings: &mut Vec<Finding>,
     source: &mut Connection,
     replica: &mut Connection,
-) -> Result<(), PgError> {
-    let promoted = promoted_roles_warning(source, replica, "the replica").await?;
+) -> Result<(), CopyError> {
+    let promoted = whole::promotions(source, replica).await?.warning;
     findings.extend(promoted.map(|text| Finding::warning(&codes::PROMOTED_ROLE, text)));
-    let missing = whole::privilege_corrections(source, replica).await?;
+    let missing = whole::privilege_corrections(source, replica).await;
+    let missing = missing.map_err(CopyError::on_target("compare the database privileges"))?;
     if !missing.is_empty() {
         let text = format!(
             "replayed DDL may fail until you run on the replica: {}",

@@ -4,17 +4,13 @@
 //! evaluates an index or a materialized view as its owner, and lending the ownership would change the object's grants.
 //! pgcapture refuses to copy such an object.
 
-use pgcapture_engine::apply::superusers::Superuser;
-
-use crate::postgres::{Connection, PgError, guard::UNSAFE, quote_literal, superusers};
+use crate::postgres::{Connection, PgError, guard::UNSAFE, quote_literal};
 
 /// Returns the superusers of a replica. The list is empty if the replica's role is not a superuser.
-pub(super) async fn superusers(replica: &mut Connection) -> Result<Vec<Superuser>, PgError> {
-    let sql = "SELECT current_setting('is_superuser')::boolean";
-    match replica.query_value(sql, &[]).await? {
-        true => superusers::read(replica).await,
-        false => Ok(Vec::new()),
-    }
+pub(super) async fn superusers(replica: &mut Connection) -> Result<Vec<String>, PgError> {
+    let sql =
+        "SELECT rolname FROM pg_roles WHERE rolsuper AND current_setting('is_superuser')::boolean";
+    replica.query_column(sql, &[]).await
 }
 
 /// Returns why the replica must not refresh a materialized view. `view` is its SQL name.
@@ -32,7 +28,7 @@ pub(in crate::postgres) async fn refresh_obstacle(
 pub(super) async fn in_refreshes(
     connection: &mut Connection,
     condition: &str,
-    superusers: &[Superuser],
+    superusers: &[String],
 ) -> Result<Vec<String>, PgError> {
     let views = format!(
         "WITH seeds AS (SELECT oid, NULL::name, kind, oid FROM pg_class, unnest('{{query, relation}}'::text[]) kind \
@@ -43,24 +39,20 @@ pub(super) async fn in_refreshes(
     find(connection, &views, superusers).await
 }
 
-/// Describes the objects that one of `superusers` owns, and whose code an untrusted role controls. `candidates` is
-/// a query with the columns of `guarded/entries.sql`.
+/// Describes the objects that one of `superusers` owns, and whose code another role controls. `candidates` is a query
+/// with the columns of `guarded/entries.sql`.
 pub(super) async fn find(
     connection: &mut Connection,
     candidates: &str,
-    superusers: &[Superuser],
+    superusers: &[String],
 ) -> Result<Vec<String>, PgError> {
     if superusers.is_empty() {
         return Ok(Vec::new());
     }
     let sql = format!(
-        "SELECT DISTINCT format('%s %s (code of role %s%s)', o.type, o.identity, author::regrole, \
-          CASE WHEN pg_get_userbyid(author) = ANY ($1::name[]) THEN ', a superuser only on the replica' END) \
+        "SELECT DISTINCT format('%s %s (code of role %s)', o.type, o.identity, author::regrole) \
          FROM (\n{candidates}\n) candidates, unnest(authors) author, pg_identify_object(host_class, host_id, 0) o \
-         WHERE owner_name = ANY ($1::name[]) AND pg_get_userbyid(author) <> ALL ($2::name[]) ORDER BY 1"
+         WHERE owner_name = ANY ($1::name[]) AND pg_get_userbyid(author) <> ALL ($1::name[]) ORDER BY 1"
     );
-    let all = Vec::from_iter(superusers.iter().map(|it| it.name.as_str()));
-    let trusted = superusers.iter().filter(|it| it.is_trusted());
-    let trusted = Vec::from_iter(trusted.map(|it| it.name.as_str()));
-    connection.query_column(&sql, &[&all, &trusted]).await
+    connection.query_column(&sql, &[&superusers]).await
 }

@@ -1,7 +1,12 @@
 //! Extra steps for a replica with the whole schema: all relations and extensions, roles, and
 //! materialized views.
 
-use pgcapture_engine::{codes::initial_copy as codes, dump::TableName, tables::coverage::sql_name};
+use pgcapture_engine::{
+    apply::superusers::{Copied, Promotions},
+    codes::initial_copy as codes,
+    dump::TableName,
+    tables::coverage::sql_name,
+};
 
 use super::{
     CopyError, Plan, Refreshes, Scope, code_entries::entries_sql, locale::adopt_monetary_locale,
@@ -245,7 +250,21 @@ pub(super) async fn obstacles(
         names.truncate(REPORTED_MAX);
         CopyError::check(error_code, format!("{text} {}{more}", names.join(", ")))
     });
-    Ok(errors.collect())
+    let promoted = promotions(source, replica).await?.error;
+    let promoted = promoted.map(|text| CopyError::check(&codes::PROMOTED_ROLE, text));
+    Ok(promoted.into_iter().chain(errors).collect())
+}
+
+pub(super) async fn promotions(
+    source: &mut Connection,
+    replica: &mut Connection,
+) -> Result<Promotions, CopyError> {
+    let copied = Copied {
+        objects: true,
+        memberships: false,
+    };
+    let found = superusers::promotions(source, replica, copied, "the replica").await;
+    found.map_err(CopyError::on_target("compare the superusers"))
 }
 
 /// Describes the objects whose copy would run another role's code as a superuser.

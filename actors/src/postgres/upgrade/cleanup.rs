@@ -96,13 +96,19 @@ impl Database {
     }
 
     /// Removes the event triggers that record DDL, unless a publication other than `publication`
-    /// publishes their rows.
-    pub async fn remove_ddl_capture(&mut self, publication: &str) -> Result<(), PgError> {
+    /// publishes their rows. Returns false if they remain because they belong to another role.
+    pub async fn remove_ddl_capture(&mut self, publication: &str) -> Result<bool, PgError> {
         let found = ddl::ddl_capture(&mut self.connection, publication).await?;
-        if found.recorder == DdlRecorder::Triggers && !found.is_shared {
-            self.run_ddl(&format!("{LOCK_TIMEOUT_SQL}; {}", ddl::REMOVE))
-                .await?;
+        if found.recorder != DdlRecorder::Triggers || found.is_shared {
+            return Ok(true);
         }
-        Ok(())
+        let of_another_role = "SELECT FROM pg_proc JOIN pg_namespace n ON n.oid = pronamespace \
+             WHERE nspname = 'pgcapture' AND proname = 'record_ddl' AND NOT pg_has_role(proowner, 'USAGE')";
+        if self.exists(of_another_role, &[]).await? {
+            return Ok(false);
+        }
+        self.run_ddl(&format!("{LOCK_TIMEOUT_SQL}; {}", ddl::REMOVE))
+            .await?;
+        Ok(true)
     }
 }

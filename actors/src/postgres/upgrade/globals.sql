@@ -12,6 +12,8 @@ settings AS (
             ELSE quote_literal(value) END) AS clause
     FROM pg_db_role_setting LEFT JOIN pg_roles r ON r.oid = setrole, unnest(setconfig) setting,
         split_part(setting, '=', 1) name, substr(setting, length(name) + 2) value
+    -- Each server's administrator decides this.
+    WHERE lower(name) <> 'pgcapture.replay_as_superuser'
 ),
 roles AS (SELECT *, oid::regrole::text AS role FROM pg_roles WHERE rolname !~ '^(pg_|pgcapture_replay$)'),
 this AS (SELECT * FROM pg_database WHERE datname = current_database()),

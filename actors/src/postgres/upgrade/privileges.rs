@@ -2,7 +2,10 @@
 //! switchover.
 
 use super::database::{Database, FIRING_TRIGGERS, NAME, RELATIONS};
-use crate::postgres::PgError;
+use crate::postgres::{
+    PgError,
+    ddl::{DdlRecorder, ddl_capture},
+};
 
 const BYPASSES: &str =
     "EXISTS (SELECT FROM pg_roles WHERE rolname = current_user AND (rolsuper OR rolbypassrls))";
@@ -42,13 +45,14 @@ struct Requirement {
     probe: String,
 }
 
-fn requirements(source_version: u32) -> Vec<Requirement> {
+fn requirements(source_version: u32, creates_triggers: bool) -> Vec<Requirement> {
     let ours = "FROM pg_publication p WHERE pubname = $1::name";
     let require = |condition: &str, error: &str| {
         format!("DO $$ BEGIN IF NOT {condition} THEN RAISE '{error}'; END IF; END $$")
     };
-    let mut needs = vec![
-        Requirement {
+    let mut needs = Vec::new();
+    if creates_triggers {
+        needs.push(Requirement {
             action: "create event triggers",
             used: "SELECT FROM pg_event_trigger t WHERE NOT EXISTS (SELECT FROM pg_depend \
                    WHERE classid = t.tableoid AND objid = t.oid AND deptype = 'e') \
@@ -57,7 +61,9 @@ fn requirements(source_version: u32) -> Vec<Requirement> {
             probe: "CREATE FUNCTION pg_temp.probe() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END'; \
                     CREATE EVENT TRIGGER pgcapture_probe ON sql_drop EXECUTE FUNCTION pg_temp.probe()"
                 .to_owned(),
-        },
+        });
+    }
+    needs.extend([
         Requirement {
             action: "write tables with FORCE ROW LEVEL SECURITY",
             used: format!("SELECT FROM {RELATIONS} WHERE relrowsecurity AND relforcerowsecurity"),
@@ -68,7 +74,7 @@ fn requirements(source_version: u32) -> Vec<Requirement> {
             used: format!("SELECT {ours} AND puballtables"),
             probe: "CREATE PUBLICATION pgcapture_probe FOR ALL TABLES".to_owned(),
         },
-    ];
+    ]);
     if source_version >= 150_000 {
         needs.push(Requirement {
             action: "publish whole schemas",
@@ -90,14 +96,21 @@ fn requirements(source_version: u32) -> Vec<Requirement> {
 
 impl Database {
     /// Returns the capabilities that the source needs and this database lacks, each with the
-    /// server's error.
+    /// server's error. `is_new` means that the initial copy has not started.
     pub async fn unmet_requirements(
         &mut self,
         source: &mut Self,
         publication: &str,
+        is_new: bool,
     ) -> Result<Vec<String>, PgError> {
+        // The initial copy creates the application's event triggers, and the first switchover creates pgcapture's.
+        let wanted = ddl_capture(&mut source.connection, publication).await?;
+        let installed = ddl_capture(&mut self.connection, publication).await?;
+        let creates_triggers = is_new
+            || wanted.captured_by() != DdlRecorder::Disabled
+                && installed.recorder == DdlRecorder::Disabled;
         let mut unmet = Vec::new();
-        for need in requirements(source.connection.server_version()) {
+        for need in requirements(source.connection.server_version(), creates_triggers) {
             if !source.exists(&need.used, &[&publication]).await? {
                 continue;
             }

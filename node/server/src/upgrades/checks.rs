@@ -10,13 +10,16 @@ use pgcapture_actors::{
         catalog::{self, PreflightRequest, preflight},
         copy::unsupported,
         ddl::{DdlRecorder, ddl_capture},
-        superusers::promoted_roles_warning,
+        superusers::promotions,
         upgrade::{Database, Globals},
     },
 };
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
-    apply::upgrade::{Inventory, Topic, listed, obstacles},
+    apply::{
+        superusers::Copied,
+        upgrade::{Inventory, Topic, listed, obstacles},
+    },
     cluster::{Origin, Source},
     codes::{
         initial_copy::{NOT_EMPTY, PROMOTED_ROLE},
@@ -142,9 +145,13 @@ async fn check_features(
     source: &Source,
     from: &mut Database,
     to: &mut Database,
+    is_new: bool,
     is_partial: bool,
 ) -> Result<(), PgError> {
-    for need in to.unmet_requirements(from, &source.publication).await? {
+    for need in to
+        .unmet_requirements(from, &source.publication, is_new)
+        .await?
+    {
         plan.fail(
             &codes::NO_PRIVILEGE,
             format!("the other database cannot {need}"),
@@ -233,7 +240,8 @@ impl Upgrades {
         is_new: bool,
         options: StartOptions,
     ) -> Result<SourcePlan, SourceError> {
-        let from = &mut Database::connect(&self.sources.connection_of(source)?).await?;
+        let config = self.sources.connection_of(source)?;
+        let from = &mut Database::connect(&config).await?;
         let to = &mut Database::connect(other).await?;
         let mut plan = SourcePlan::default();
         if !check_capture(&mut plan, source, from, to, other.database()).await? {
@@ -265,10 +273,16 @@ impl Upgrades {
                 false => plan.warn(obstacle.error_code, obstacle.text),
             }
         }
-        check_superusers(&mut plan, from, to).await?;
+        let copied = Copied {
+            objects: is_new,
+            memberships: options.globals.roles,
+        };
+        check_superusers(&mut plan, from, to, other, copied).await?;
+        // A switchover reverses the replication.
+        check_superusers(&mut plan, to, from, &config, Copied::default()).await?;
         check_unlogged_rows(&mut plan, &ours, to).await?;
         check_extensions(&mut plan, from, to, is_new).await?;
-        check_features(&mut plan, source, from, to, options.is_partial).await?;
+        check_features(&mut plan, source, from, to, is_new, options.is_partial).await?;
         self.check_own(&mut plan, source);
         let [old, new] = [from, to].map(|it| it.connection().server_version() / 10_000);
         let sequences = ours.count(Topic::Sequences);
@@ -323,17 +337,21 @@ impl Upgrades {
     }
 }
 
-/// Checks both directions, because a switchover reverses the replication.
+/// The messages name the replica by its address, because they are still shown after a switchover.
 async fn check_superusers(
     plan: &mut SourcePlan,
-    from: &mut Database,
-    to: &mut Database,
+    source: &mut Database,
+    replica: &mut Database,
+    replica_config: &Config,
+    copied: Copied,
 ) -> Result<(), PgError> {
-    let (from, to) = (from.connection(), to.connection());
-    let before = promoted_roles_warning(from, to, "the other server").await?;
-    let after = promoted_roles_warning(to, from, "the source's server").await?;
-    let after = after.map(|text| format!("after a switchover: {text}"));
-    for text in before.into_iter().chain(after) {
+    let hosts = Vec::from_iter(replica_config.hosts().iter().map(ToString::to_string));
+    let place = format!("the server {}", hosts.join(","));
+    let found = promotions(source.connection(), replica.connection(), copied, &place).await?;
+    if let Some(text) = found.error {
+        plan.fail(&PROMOTED_ROLE, text);
+    }
+    if let Some(text) = found.warning {
         plan.warn(&PROMOTED_ROLE, text);
     }
     Ok(())

@@ -109,7 +109,7 @@ impl Upgrades {
         if pair.source.owns_publication || !pair.upgrade.is_cut_over {
             other.unpublish(publication).await?;
         }
-        other.remove_ddl_capture(publication).await?;
+        let is_removed = other.remove_ddl_capture(publication).await?;
         other.remove_fence_triggers().await?;
         let listed = async {
             let mut source = Database::connect(&self.sources.connection_of(&pair.source)?).await?;
@@ -123,7 +123,16 @@ impl Upgrades {
             .await?;
         let unrestored = other.restore_identities(publication).await?;
         other.remove_unused().await?;
-        check_restored(&unrestored)
+        check_restored(&unrestored)?;
+        if !is_removed {
+            let name = &pair.source.name;
+            let text = format!(
+                "an administrator has installed DDL capture, and can remove it there with the SQL of \
+                 `pgcapture source ddl remove {name} --print`"
+            );
+            return Err(failure(&LEFT_OVER, text));
+        }
+        Ok(())
     }
 
     /// Removes the objects that an upgrade created in a source. `log` is the ID of the upgrade's

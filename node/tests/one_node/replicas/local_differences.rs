@@ -59,9 +59,8 @@ async fn an_author_who_is_a_superuser_only_on_the_replica_halts_it() -> Result<(
 /// This is the case when a managed service's `postgres` is replicated to another server.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_role_with_the_name_of_the_replicas_login_must_be_trusted_first() -> Result<()> {
-    let code = "CREATE ROLE admin; ALTER TABLE t OWNER TO admin; \
-         ALTER TABLE t ADD CHECK (set_config('app.checked', 'yes', true) <> '')";
-    let mut pair = Pair::of(&format!("{SCHEMA}; {code}"), "").await?;
+    let owner = "CREATE ROLE admin; ALTER TABLE t OWNER TO admin";
+    let mut pair = Pair::of(&format!("{SCHEMA}; {owner}"), "").await?;
     let url = pair
         .replica
         .url("postgres")
@@ -70,11 +69,8 @@ async fn a_role_with_the_name_of_the_replicas_login_must_be_trusted_first() -> R
     let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
     replica.sql("CREATE ROLE admin SUPERUSER LOGIN").await?;
     let trust = "ALTER ROLE admin SET pgcapture.replay_as_superuser = on";
-    let refused = "table public.t (code of role admin, a superuser only on the replica)";
-    for expected in [refused, trust] {
-        node.run(&format!("{ADD} --whole-schema # 3: {expected}"))
-            .await?;
-    }
+    node.run(&format!("{ADD} --whole-schema # 3: PGC-I19 … {trust}"))
+        .await?;
     replica.sql(trust).await?;
     pair.follow("--whole-schema").await?;
     source
@@ -92,6 +88,30 @@ async fn a_role_with_the_name_of_the_replicas_login_must_be_trusted_first() -> R
     pair.until_applied().await?;
     assert_eq!(replica.value("SELECT count(a + b) FROM t").await?, "0");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reassign_owned_gives_nothing_to_a_superuser_of_only_the_replica() -> Result<()> {
+    let roles = "CREATE ROLE team; CREATE ROLE app IN ROLE team";
+    let pair = Pair::of(
+        &format!("{SCHEMA}; {roles}; ALTER TABLE t OWNER TO team"),
+        "",
+    )
+    .await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    replica.sql(&format!("{roles} SUPERUSER")).await?;
+    pair.follow("--whole-schema").await?;
+    pair.until_applied().await?;
+    source
+        .sql("SET ROLE app; REASSIGN OWNED BY team TO app")
+        .await?;
+    pair.until("halted", "REASSIGN OWNED: app is a superuser")
+        .await?;
+    let owner = "SELECT tableowner FROM pg_tables WHERE tablename = 't'";
+    assert_eq!(replica.value(owner).await?, "team");
+    replica.sql("ALTER ROLE app NOSUPERUSER").await?;
+    pair.harness.node.run("replica resume r1").await?;
+    replica.until(owner, "app").await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -41,8 +41,9 @@ async fn ddl_from_the_go_extension_runs_with_the_privileges_of_its_login_role() 
 #[tokio::test(flavor = "multi_thread")]
 async fn ddl_from_the_go_extension_does_not_run_as_a_superuser_of_the_same_name() -> Result<()> {
     let pair = Pair::of(&format!("{SCHEMA}; {LOGS}"), "--ddl off").await?;
-    pair.replica.sql("CREATE ROLE app SUPERUSER").await?;
+    pair.replica.sql("CREATE ROLE app").await?;
     pair.follow("--whole-schema").await?;
+    pair.replica.sql("ALTER ROLE app SUPERUSER").await?;
     let grant = r#"INSERT INTO pgcapture.ddl_logs (query, tags, activity)
         VALUES ('GRANT ALL ON done TO public', '{GRANT}', '{"usename": "app"}')"#;
     pair.harness.server.sql(grant).await?;

@@ -2,7 +2,11 @@
 
 use pgcapture_harness::{Result, Server};
 
-use super::{complete::servers, same_effect::assert_equal_after};
+use super::{
+    complete::{servers, url_as},
+    same_effect::assert_equal_after,
+};
+use crate::T;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_plan_names_differing_defaults_extra_access_and_roles_that_ignore_the_fence()
@@ -111,14 +115,67 @@ async fn strict_plpgsql_checks_do_not_prevent_ddl_capture_or_replay() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn plan_names_the_roles_that_are_superusers_on_only_one_server() -> Result<()> {
+async fn roles_that_are_superusers_on_only_one_server_are_named_and_get_no_members() -> Result<()> {
     let (harness, new) = servers(Server::setup(), Server::setup()).await?;
-    let schema =
-        "CREATE TABLE t (id int PRIMARY KEY); CREATE ROLE rising; CREATE ROLE falling SUPERUSER";
-    harness.captures(schema, "").await?;
+    let roles = "CREATE ROLE rising; CREATE ROLE web IN ROLE rising; CREATE ROLE falling SUPERUSER";
+    harness.captures(&format!("{T}; {roles}"), "").await?;
     new.sql("CREATE ROLE rising SUPERUSER; CREATE ROLE falling")
         .await?;
-    let plan = "upgrade plan shop --to $NEW # PGC-I19 … only on the other server … ALTER ROLE rising NOSUPERUSER; \
-                … only on the source's server … ALTER ROLE falling NOSUPERUSER;";
-    harness.node.run(plan).await.map(drop)
+    let [rising, falling] =
+        [("rising", &new), ("falling", &harness.server)].map(|(role, server)| {
+            format!(
+                "{role} is a superuser only on the server 127.0.0.1:{}",
+                server.port()
+            )
+        });
+    let commands = format!(
+        "upgrade plan shop --to $NEW # PGC-I19 … {rising} … {falling}
+         upgrade start shop --to $NEW --copy-roles # 3: PGC-I19 … members would gain privileges: {rising}"
+    );
+    harness.node.run(&commands).await?;
+    assert_eq!(new.value("SELECT to_regrole('web')").await?, "");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgrade_is_rolled_back_and_finished_with_the_event_triggers_of_an_administrator()
+-> Result<()> {
+    let Some(setup) = Server::setup().with_major(15..)? else {
+        return Ok(());
+    };
+    let (mut harness, new) = servers(setup.clone(), setup).await?;
+    let keeper = "CREATE ROLE keeper LOGIN REPLICATION IN ROLE pg_signal_backend; \
+         GRANT SET ON PARAMETER session_replication_role TO keeper; ALTER DATABASE postgres OWNER TO keeper";
+    harness.server.sql(keeper).await?;
+    new.sql(keeper).await?;
+    harness.node.set("URL", &url_as("keeper", &harness.server));
+    harness
+        .captures(&format!("SET ROLE keeper; {T}"), "")
+        .await?;
+    let (old, node) = (&harness.server, &harness.node);
+    old.sql(&node.run("source ddl install shop --print").await?.stdout)
+        .await?;
+    old.sql("GRANT CREATE ON SCHEMA pgcapture TO keeper; ALTER TABLE pgcapture.ddl_logs OWNER TO keeper")
+        .await?;
+    node.run("upgrade start shop --to $NEW").await?;
+    let rows = "SELECT count(*) FROM t";
+    assert_equal_after("cutover", &harness, &new, rows).await?;
+    new.sql("INSERT INTO t VALUES (1)").await?;
+    assert_equal_after("rollback", &harness, &new, rows).await?;
+    assert_equal_after("cutover", &harness, &new, rows).await?;
+
+    node.run("upgrade finish shop --yes # PGC-U10 … source ddl remove shop --print")
+        .await?;
+    let fences = "SELECT count(*) FROM pg_trigger WHERE tgrelid = 't'::regclass";
+    assert_eq!(old.value(fences).await?, "0");
+    old.sql(
+        "BEGIN READ WRITE; ALTER DATABASE postgres RESET default_transaction_read_only; COMMIT",
+    )
+    .await?;
+    let session = old.session("postgres").await?;
+    session
+        .sql(&node.run("source ddl remove shop --print").await?.stdout)
+        .await?;
+    assert_eq!(old.value("SELECT to_regnamespace('pgcapture')").await?, "");
+    Ok(())
 }
