@@ -121,15 +121,10 @@ async fn roles_that_are_superusers_on_only_one_server_are_named_and_get_no_membe
     harness.captures(&format!("{T}; {roles}"), "").await?;
     new.sql("CREATE ROLE rising SUPERUSER; CREATE ROLE falling")
         .await?;
-    let [rising, falling] =
-        [("rising", &new), ("falling", &harness.server)].map(|(role, server)| {
-            format!(
-                "{role} is a superuser only on the server 127.0.0.1:{}",
-                server.port()
-            )
-        });
+    let port = new.port();
+    let rising = format!("rising is a superuser only on the server 127.0.0.1:{port}");
     let commands = format!(
-        "upgrade plan shop --to $NEW # PGC-I19 … {rising} … {falling}
+        "upgrade plan shop --to $NEW # PGC-I19 … {rising} … ALTER ROLE falling NOSUPERUSER
          upgrade start shop --to $NEW --copy-roles # 3: PGC-I19 … members would gain privileges: {rising}"
     );
     harness.node.run(&commands).await?;
