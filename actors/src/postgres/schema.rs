@@ -4,10 +4,10 @@
 //! The whole schema is everything that `pg_dump` writes, except publications, subscriptions, large
 //! objects, extension versions and pgcapture's own objects.
 
-pub(super) mod foreign_keys;
+mod foreign_keys;
 
 use pgcapture_engine::{
-    apply::schema::{self, Difference, Entry, Key, Schema},
+    apply::schema::{self, Difference, Entry, Key, Schema, foreign_keys::Trigger},
     dump::TableName,
     tables::coverage::sql_name,
 };
@@ -94,11 +94,18 @@ pub async fn read(connection: &mut Connection, scope: Scope<'_>) -> Result<Schem
         schema.add(key, entry);
     }
     if matches!(scope, Scope::Whole) {
-        for trigger in foreign_keys::read(connection).await? {
+        for trigger in key_triggers(connection).await? {
             schema.add_key_trigger(trigger);
         }
     }
     Ok(schema)
+}
+
+/// Returns the triggers of all foreign keys, in firing order.
+pub(super) async fn key_triggers(connection: &mut Connection) -> Result<Vec<Trigger>, PgError> {
+    let sql = format!("{SETTINGS};\n{}", foreign_keys::QUERY);
+    let rows = connection.simple_query(&sql).await?;
+    rows.iter().map(foreign_keys::trigger).collect()
 }
 
 /// Returns the differences between two schemas. If the text of an expression differs, the replica

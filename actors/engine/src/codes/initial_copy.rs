@@ -199,5 +199,5 @@ pub const PROMOTED_ROLE: ErrorCode = ErrorCode {
            same name. To keep the source's role from gaining privileges, its objects and members are not \
            copied, and its DDL halts the replica. After a cutover, the old database is the replica.",
     next: "make the role NOSUPERUSER on the replica; or, if everyone who can act as it on the source may be a \
-           superuser on the replica, run there: ALTER ROLE NAME SET pgcapture.replay_as_superuser = on",
+           superuser on the replica, run there: ALTER ROLE NAME SET pgcapture.replay_as_superuser = on;",
 };

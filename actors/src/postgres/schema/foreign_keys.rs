@@ -2,22 +2,12 @@
 
 use pgcapture_engine::apply::schema::foreign_keys::{Action, Columns, Event, Trigger};
 
-use super::SETTINGS;
-use crate::postgres::{Connection, PgError, Row};
+use crate::postgres::{PgError, Row};
 
-const QUERY: &str = include_str!("foreign_keys.sql");
+pub(super) const QUERY: &str = include_str!("foreign_keys.sql");
 
-/// Returns the triggers in firing order.
-pub(in crate::postgres) async fn read(
-    connection: &mut Connection,
-) -> Result<Vec<Trigger>, PgError> {
-    let rows = connection
-        .simple_query(&format!("{SETTINGS};\n{QUERY}"))
-        .await?;
-    rows.iter().map(trigger).collect()
-}
-
-fn trigger(row: &Row) -> Result<Trigger, PgError> {
+/// Converts a row of [`QUERY`].
+pub(super) fn trigger(row: &Row) -> Result<Trigger, PgError> {
     Ok(Trigger {
         name: row.get("trigger_name")?,
         table: row.get("table_name")?,

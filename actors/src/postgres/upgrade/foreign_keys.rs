@@ -3,7 +3,7 @@
 use pgcapture_engine::apply::schema::foreign_keys::{Correction, corrections};
 
 use super::database::{Database, TABLE_LOCKED};
-use crate::postgres::{PgError, schema::foreign_keys};
+use crate::postgres::{PgError, schema::key_triggers};
 
 impl Database {
     /// Makes the foreign keys act in the same order as in `source`. Returns a warning for each table that differed.
@@ -11,8 +11,8 @@ impl Database {
         &mut self,
         source: &mut Self,
     ) -> Result<Vec<String>, PgError> {
-        let wanted = foreign_keys::read(&mut source.connection).await?;
-        let actual = foreign_keys::read(&mut self.connection).await?;
+        let wanted = key_triggers(&mut source.connection).await?;
+        let actual = key_triggers(&mut self.connection).await?;
         let mut warnings = Vec::new();
         for Correction { table, keys, sql } in corrections(&wanted, &actual) {
             let sql = self.mute().await?.around(&sql);

@@ -129,7 +129,7 @@ impl Run {
         let to = Database::connect_exclusive(&other).await?;
         if from.is_fenced().await? {
             let text = "the source has default_transaction_read_only set by another client";
-            let next = "if the database may accept writes, run ALTER DATABASE … RESET default_transaction_read_only";
+            let next = "if the database may accept writes, run ALTER DATABASE … RESET default_transaction_read_only;";
             return Err(wrong_state(text, next));
         }
         self.upgrades
