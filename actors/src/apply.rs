@@ -13,11 +13,15 @@ mod status;
 
 mod error;
 
+mod stand_ins;
+
 mod writer;
 
 mod row_by_row;
 
 mod stale;
+
+mod promotions;
 
 mod replay;
 

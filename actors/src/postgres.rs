@@ -38,6 +38,7 @@ pub mod schema;
 mod secret;
 pub mod sequences;
 mod slot_copy;
+pub(crate) mod stand_ins;
 pub mod superusers;
 pub(crate) mod undecodable;
 pub mod upgrade;

@@ -12,6 +12,7 @@
 //! - [`fallback`] chooses what to try when replayed DDL fails.
 //! - [`renames`] remembers the renames that replayed DDL may need undone.
 //! - [`role_clause`] decides which routines may be defined with a `SET role` clause.
+//! - [`stand_ins`] decides the rights of the roles that substitute for the source's roles.
 //! - [`superusers`] decides which roles may act as the replica's superusers.
 //! - [`muting`] disables the triggers that must not fire.
 //! - [`conflict`] resolves changes that conflict with the replica.
@@ -46,9 +47,11 @@ pub mod fallback;
 
 pub mod database_name;
 pub mod grants;
+pub mod owner_clauses;
 pub mod partial_schema;
 pub mod renames;
 pub mod role_clause;
+pub mod stand_ins;
 pub mod superusers;
 
 pub mod muting;

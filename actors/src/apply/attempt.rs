@@ -204,6 +204,7 @@ impl Attempt<'_> {
                         if self.poll_stale_at <= Instant::now() {
                             self.poll_stale_at = Instant::now() + POLL_STALE_INTERVAL;
                             self.writer.poll_stale().await?;
+                            self.writer.refresh_stand_ins().await?;
                         }
                         if self.refill.is_none() {
                             self.refill = self.writer.snapshot().await?;

@@ -9,18 +9,15 @@ use pgcapture_engine::{
     apply::{
         conflict::ConflictKind,
         database_name::without_database,
-        ddl::{
-            Context, fills_view, switches_all_triggers, with_login, without_data, without_owners,
-        },
+        ddl::{Context, fills_view, switches_all_triggers, with_login, without_data},
         effects::{DroppedObject, Effects, Object},
         fallback::{Fallback, FallbackContext, is_transient, is_undefined, needs_type_owner},
-        grants::without_grants,
-        partial_schema::{
-            adapt_alter_table, create_schemas_sql, is_dispensable, may_omit, sets_schema_owner,
-        },
+        grants::{changes_only_privileges, without_grants},
+        owner_clauses::named_owners,
+        partial_schema::{Adapted, is_dispensable, may_omit, sets_schema_owner, target_schemas},
         renames::Rename,
         role_clause::only_sets_role,
-        superusers::describe,
+        stand_ins::{Setup, Urgency, reassignment, urgency, with_stand_ins},
     },
     checkpoint::Checkpoint,
     dump::TableName,
@@ -34,10 +31,8 @@ use super::{
 };
 use crate::postgres::{
     PgError, ServerError,
-    apply::{REPLAY_ROLE, ReplayEffects, RowsWritten},
-    catalog::published_tables,
+    apply::{ReplayEffects, RowsWritten},
     ddl::is_superuser,
-    superusers::namesakes,
 };
 
 /// Maximum number of objects or facts listed in a conflict.
@@ -73,6 +68,8 @@ impl Statement<'_> {
 struct Attempt {
     sql: String,
     context: Context,
+    /// Set if the source's roles have stand-ins on the replica.
+    setup: Option<Setup>,
     /// The names to check before the statement runs; see [`Effects::shadowing`].
     shadowing: Option<String>,
     /// The objects that must exist afterwards; see [`Effects::uses`].
@@ -102,7 +99,7 @@ impl Writer<'_> {
             tag,
             can_copy: self.options.upstream.is_some(),
             has_owners: self.options.has_owners,
-            has_stand_in: !self.options.has_owners && self.session.is_superuser(),
+            has_stand_in: self.stand_ins.is_some(),
             ..FallbackContext::default()
         }
     }
@@ -113,52 +110,42 @@ impl Writer<'_> {
         &mut self,
         statement: &Statement<'_>,
     ) -> Result<Vec<RowsWritten>, Abort> {
-        let is_restricted = statement.effects.is_some_and(|it| !it.superuser);
+        let Statement {
+            at,
+            tag,
+            sql,
+            effects,
+            ..
+        } = *statement;
+        self.begin_ddl().await?;
+        let is_restricted = effects.is_some_and(|it| !it.superuser);
         let author = statement.context.role.as_deref().filter(|_| is_restricted);
+        let owners = named_owners(&with_login(sql, effects.map_or("", |it| &it.login)));
         if self
-            .rejects_author(statement.at, statement.tag, author)
+            .rejects_roles(at, tag, author, &owners, effects)
             .await?
         {
             return Ok(Vec::new());
         }
         let mut undone = Vec::new();
         let rows = self.replay_with_fallbacks(statement, &mut undone).await?;
-        if fills_view(statement.tag, statement.sql) && self.options.upstream.is_some() {
+        if let Some(stand_ins) = &mut self.stand_ins {
+            stand_ins.after_ddl(urgency(tag, sql));
+        }
+        if fills_view(tag, sql) && self.options.upstream.is_some() {
             self.flush_and_wait().await?;
             for view in statement.relations() {
                 self.session.watch_view(&view).await?;
             }
         }
-        for Rename { sql, context, .. } in undone.iter().rev() {
-            if let Err(error) = self.rename(sql, context).await? {
+        for rename in undone.iter().rev() {
+            if let Err(error) = self.rename(&rename.sql, rename).await? {
                 let what = format!("repeating a concurrent rename: {}", redacted(&error));
                 self.handle_ddl_conflict(statement.at, ConflictKind::Ddl { what })
                     .await?;
             }
         }
         Ok(rows)
-    }
-
-    /// Reports a conflict, and returns true, if the author would gain a superuser's privileges on the replica.
-    /// `author` is `None` for a superuser of the source.
-    async fn rejects_author(
-        &mut self,
-        at: Checkpoint,
-        tag: &str,
-        author: Option<&str>,
-    ) -> Result<bool, Abort> {
-        let Some(author) = author.filter(|_| self.options.has_owners) else {
-            return Ok(false);
-        };
-        self.begin_ddl().await?;
-        let superusers = self.session.untrusted_superusers().await?;
-        let Some(role) = superusers.iter().find(|it| it.name == author) else {
-            return Ok(false);
-        };
-        let what = format!("{tag}: its author {}", describe(&[role], "the replica"));
-        self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
-            .await?;
-        Ok(true)
     }
 
     /// Undoes one more rename that may have committed after the statement ran, and adds it to
@@ -173,10 +160,7 @@ impl Writer<'_> {
             return Ok(false);
         };
         // If this fails, the caller reports the statement's own error.
-        let is_undone = self
-            .rename(&rename.undo_sql, &rename.context)
-            .await?
-            .is_ok();
+        let is_undone = self.rename(&rename.undo_sql, &rename).await?.is_ok();
         undone.extend(is_undone.then_some(rename));
         Ok(is_undone)
     }
@@ -184,11 +168,12 @@ impl Writer<'_> {
     async fn rename(
         &mut self,
         sql: &str,
-        context: &Context,
+        rename: &Rename,
     ) -> Result<Result<(), Box<ServerError>>, Abort> {
         let attempt = Attempt {
             sql: sql.to_owned(),
-            context: context.clone(),
+            context: rename.context.clone(),
+            setup: rename.setup.clone(),
             ..Attempt::default()
         };
         let renamed = Box::pin(self.try_ddl(&attempt)).await?;
@@ -217,19 +202,24 @@ impl Writer<'_> {
             needs_type_owner: needs_type_owner(tag, statement.sql),
             ..self.circumstances(tag)
         };
-        self.begin_ddl().await?;
-        if circumstances.has_stand_in && !self.has_transferred_ownership {
-            self.transfer_ownership(statement.relations()).await?;
+        if let Some(stand_ins) = self
+            .stand_ins
+            .as_mut()
+            .filter(|_| !changes_only_privileges(tag))
+        {
+            Box::pin(stand_ins.transfer_ownership(&mut self.session, statement.relations()))
+                .await?;
+            self.refresh_stand_ins().await?;
         }
-        let mut attempt = first_attempt(statement, &circumstances);
+        // A schema that seems to be missing may exist under a new name.
+        let may_lack_schemas = !self.options.has_owners
+            && !self.concurrent_renames(statement).any(Rename::is_of_schema);
+        let effects = statement.effects.filter(|_| may_lack_schemas);
+        let schemas = effects.map(|it| target_schemas(tag, statement.sql, it));
+        let mut attempt = first_attempt(statement, &circumstances, &schemas.unwrap_or_default());
         if let Some(effects) = statement.effects.filter(|_| !self.options.has_owners) {
             attempt.shadowing.clone_from(&effects.shadowing);
             attempt.uses.clone_from(&effects.uses);
-            // A schema that seems to be missing may exist under a new name.
-            if !self.concurrent_renames(statement).any(Rename::is_of_schema) {
-                let schemas = create_schemas_sql(tag, statement.sql, effects);
-                attempt.sql.insert_str(0, &schemas);
-            }
         }
         let overlaps_change = |began| began <= self.defaults_changed_at.0;
         let effects = statement
@@ -349,7 +339,8 @@ impl Writer<'_> {
             return Ok(Vec::new());
         }
         self.has_stale |= attempt.empties_stale;
-        self.renames.record(at, &attempt.sql, &attempt.context);
+        self.renames
+            .record(at, &attempt.sql, &attempt.context, attempt.setup.as_ref());
         self.check(statement, replayed, undone).await
     }
 
@@ -375,8 +366,11 @@ impl Writer<'_> {
                     tried.pop();
                 }
             }
-            Some(Fallback::TransferOwnership) => {
-                self.transfer_ownership(statement.relations()).await?;
+            Some(Fallback::AskSourceForRights) => {
+                if let (Some(author), Some(setup)) = (&statement.context.role, &mut attempt.setup) {
+                    self.ask_source_for_rights(author, &statement.relations(), setup)
+                        .await?;
+                }
             }
             Some(Fallback::LendOwnership) => {
                 let mut objects = statement.effects.iter().flat_map(|it| &it.objects);
@@ -385,7 +379,10 @@ impl Writer<'_> {
             Some(Fallback::Unrestricted) => attempt.is_unrestricted = true,
             Some(Fallback::AsSuperuser) => {
                 attempt.context.role = None;
-                self.has_transferred_ownership = false;
+                let may_create = !statement.tag.starts_with("DROP ");
+                if let Some(stand_ins) = self.stand_ins.as_mut().filter(|_| may_create) {
+                    stand_ins.schedule_transfer();
+                }
             }
             Some(Fallback::DropByName) => *attempt = drop_by_name(statement),
             Some(Fallback::WithoutData) => {
@@ -393,6 +390,20 @@ impl Writer<'_> {
                 tried.retain(|it| *it != Fallback::WithoutDatabase);
             }
             Some(Fallback::Skip) | None => {}
+        }
+        Ok(())
+    }
+
+    async fn ask_source_for_rights(
+        &mut self,
+        author: &str,
+        relations: &[TableName],
+        setup: &mut Setup,
+    ) -> Result<(), PgError> {
+        if let Some(stand_ins) = &mut self.stand_ins {
+            Box::pin(stand_ins.ask_source_for_rights(&mut self.session, author, relations, setup))
+                .await?;
+            self.forget_tables();
         }
         Ok(())
     }
@@ -434,31 +445,37 @@ impl Writer<'_> {
     ) -> Result<Vec<RowsWritten>, Abort> {
         self.begin_ddl().await?;
         let author = self.restricted_author(login).await?;
-        if self.rejects_author(at, tag, author.as_deref()).await? {
+        let owners = named_owners(sql);
+        if self
+            .rejects_roles(at, tag, author.as_deref(), &owners, None)
+            .await?
+        {
             return Ok(Vec::new());
         }
         let is_partial = self.options.upstream.is_some() && !self.options.has_owners;
-        let mut sql = match is_partial {
+        let sql = match is_partial {
             true => without_grants(sql, author.is_none()),
             false => sql.to_owned(),
         };
         let can_change_role = self.options.has_owners || self.session.is_superuser();
-        let mut context = author.filter(|_| can_change_role).map(|role| Context {
-            search_path: "\"$user\", public".to_owned(),
-            role: Some(role),
-            settings: None,
-        });
-        if let Some(context) = context.as_mut().filter(|_| is_partial) {
-            self.transfer_ownership(Vec::new()).await?;
-            sql = without_owners(&sql);
-            *context = context.clone().without_role();
-            context.role = Some(REPLAY_ROLE.to_owned());
-        }
-        self.savepoint().await?;
-        let result = self.session.run_ddl(&sql, context.as_ref()).await;
-        match self.undo_if_rejected(result).await? {
+        let result = match author.filter(|_| can_change_role) {
+            Some(author) => {
+                let attempt = self.message_attempt(sql, author, is_partial).await?;
+                self.try_ddl(&attempt).await?
+            }
+            None => {
+                self.savepoint().await?;
+                let result = self.session.run_ddl(&sql, None).await;
+                self.undo_if_rejected(result).await?
+            }
+        };
+        match result {
             Ok(replayed) => {
                 self.release_savepoint().await?;
+                // A message can contain any statement.
+                if let Some(stand_ins) = &mut self.stand_ins {
+                    stand_ins.after_ddl(Some(Urgency::Soon));
+                }
                 Ok(replayed.rows)
             }
             Err(error) => {
@@ -468,6 +485,35 @@ impl Writer<'_> {
                 Ok(Vec::new())
             }
         }
+    }
+
+    /// Returns the attempt that runs a message as its author, or with `has_stand_in` as the author's stand-in.
+    async fn message_attempt(
+        &mut self,
+        sql: String,
+        author: String,
+        has_stand_in: bool,
+    ) -> Result<Attempt, Abort> {
+        let context = Context {
+            search_path: "\"$user\", public".to_owned(),
+            role: Some(author.clone()),
+            settings: None,
+        };
+        if !has_stand_in {
+            return Ok(Attempt {
+                sql,
+                context,
+                ..Attempt::default()
+            });
+        }
+        let mut setup = Setup::of(&author, &sql, None, &[]);
+        self.ask_source_for_rights(&author, &[], &mut setup).await?;
+        Ok(Attempt {
+            sql: with_stand_ins(&sql, &author),
+            context: context.for_stand_in(),
+            setup: Some(setup),
+            ..Attempt::default()
+        })
     }
 
     /// Returns a message's login role unless it is a superuser. Without an upstream, every message runs
@@ -487,14 +533,21 @@ impl Writer<'_> {
         effects: &Effects,
     ) -> Result<(), Abort> {
         self.begin_ddl().await?;
-        if let Some(owners) = self.promoted_owners(effects).await? {
-            let what = format!("REASSIGN OWNED: {owners}");
-            return self
-                .handle_ddl_conflict(at, ConflictKind::Ddl { what })
-                .await;
+        let owners = Vec::from_iter(effects.owners.iter().map(|it| it.owner.clone()));
+        if self
+            .rejects_roles(at, "REASSIGN OWNED", None, &owners, Some(effects))
+            .await?
+        {
+            return Ok(());
+        }
+        if let Some(stand_ins) = &mut self.stand_ins {
+            stand_ins.after_ddl(Some(Urgency::Soon));
         }
         self.savepoint().await?;
-        let result = self.session.reassign(effects).await;
+        let result = match self.options.has_owners {
+            true => self.session.reassign(effects).await,
+            false => self.session.reassign(&reassignment(effects)).await,
+        };
         match self.undo_if_rejected(result).await? {
             Ok(()) => self.release_savepoint().await,
             Err(error) => {
@@ -503,29 +556,6 @@ impl Writer<'_> {
                     .await
             }
         }
-    }
-
-    /// Describes the new owners that are superusers only on the replica. A notice does not record whether they are
-    /// superusers on the source.
-    async fn promoted_owners(&mut self, effects: &Effects) -> Result<Option<String>, Abort> {
-        let mut superusers = self.session.untrusted_superusers().await?;
-        superusers.retain(|role| effects.owners.iter().any(|it| it.owner == role.name));
-        let upstream = self.options.upstream.as_ref();
-        let Some(upstream) = upstream.filter(|_| !superusers.is_empty()) else {
-            return Ok(None);
-        };
-        let ordinary = namesakes(&mut upstream.connect().await?, &superusers).await?;
-        let mut promoted = Vec::from_iter(&superusers);
-        promoted.retain(|role| ordinary.iter().any(|it| it.name == role.name));
-        Ok((!promoted.is_empty()).then(|| describe(&promoted, "the replica")))
-    }
-
-    pub(super) async fn handle_ddl_conflict(
-        &mut self,
-        at: Checkpoint,
-        found: ConflictKind,
-    ) -> Result<(), Abort> {
-        self.handle_conflict(at, "DDL", String::new(), found).await
     }
 
     /// Flushes the buffered changes and restores the hooks that were disabled for them.
@@ -601,12 +631,22 @@ impl Writer<'_> {
         if let (Some(object), Some(author)) = (&attempt.lent_type, &attempt.context.role) {
             lent = self.session.lend_type(object, author).await?;
         }
+        let mut lent_roles = None;
+        if let Some(setup) = &attempt.setup {
+            self.session.prepare_stand_ins(setup).await?;
+            if let Some(member) = &attempt.context.role {
+                lent_roles = self.session.lend_roles(&setup.memberships, member).await?;
+            }
+        }
         let result = self.session.run_ddl_in(
             &attempt.sql,
             Some(&attempt.context),
             attempt.is_unrestricted,
         );
         let mut result = result.await;
+        if let Some(lent) = lent_roles.filter(|_| result.is_ok()) {
+            self.session.return_roles(&lent).await?;
+        }
         if let Some((oid, owner)) = lent.filter(|_| result.is_ok()) {
             self.session.set_type_owner(oid, &owner).await?;
         }
@@ -670,22 +710,14 @@ impl Writer<'_> {
         }
         Ok(rows)
     }
-
-    /// Makes the stand-in role the owner of `relations` and of the tables that the source currently
-    /// publishes.
-    async fn transfer_ownership(&mut self, mut relations: Vec<TableName>) -> Result<(), Abort> {
-        if let Some(upstream) = &self.options.upstream {
-            let mut source = upstream.connect().await?;
-            let (_, tables) = published_tables(&mut source, &upstream.publication()).await?;
-            relations.extend(tables.into_iter().map(|table| table.name));
-        }
-        self.session.transfer_to_replay_role(&relations).await?;
-        self.has_transferred_ownership = true;
-        Ok(())
-    }
 }
 
-fn first_attempt(statement: &Statement<'_>, circumstances: &FallbackContext<'_>) -> Attempt {
+/// `schemas` are created first if the replica lacks them.
+fn first_attempt(
+    statement: &Statement<'_>,
+    circumstances: &FallbackContext<'_>,
+    schemas: &[&str],
+) -> Attempt {
     // The role named in the statement does not own the replica's objects.
     if statement.tag == "DROP OWNED" && !circumstances.has_owners {
         return drop_by_name(statement);
@@ -698,16 +730,19 @@ fn first_attempt(statement: &Statement<'_>, circumstances: &FallbackContext<'_>)
     if let Some(exact) = exact.filter(|_| has_objects) {
         sql.clone_from(exact);
     }
-    if !circumstances.has_owners {
-        sql = without_owners(&without_grants(&sql, circumstances.is_by_superuser));
-        if statement.tag == "ALTER TABLE" {
-            sql = adapt_alter_table(&sql);
-        }
-        context = context.without_role();
-        context.role = circumstances.has_stand_in.then(|| REPLAY_ROLE.to_owned());
-    }
     if let Some(effects) = statement.effects {
         sql = with_login(&sql, &effects.login);
+    }
+    let mut setup = None;
+    if !circumstances.has_owners {
+        let adapted = Adapted::of(&sql, context, statement.effects, circumstances, schemas);
+        Adapted {
+            sql,
+            context,
+            setup,
+        } = adapted;
+    }
+    if let Some(effects) = statement.effects {
         if let Some(preparations) = &effects.preparations {
             sql = format!("{preparations};\n{sql}");
         }
@@ -719,6 +754,7 @@ fn first_attempt(statement: &Statement<'_>, circumstances: &FallbackContext<'_>)
         trigger_facts: switches_all_triggers(&sql).then(|| facts.collect()),
         sql,
         context,
+        setup,
         ..Attempt::default()
     }
 }

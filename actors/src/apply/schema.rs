@@ -229,7 +229,9 @@ impl Schema {
         if let Some(stale) = &effects.stale {
             writer.handle_stale_notice(at, stale).await?;
         }
-        if !effects.former_owners.is_empty() && writer.options.has_owners {
+        if !effects.former_owners.is_empty()
+            && (writer.options.has_owners || writer.stand_ins.is_some())
+        {
             self.has_changed = true;
             writer.owner_notices.drop_repeated(at, &mut effects.owners);
             writer.reassign(at, &effects).await?;

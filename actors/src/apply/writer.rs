@@ -21,7 +21,10 @@ use pgcapture_engine::{
 use tokio::sync::watch;
 use tracing::warn;
 
-use super::{ApplyError, ApplyOptions, ApplyState, ApplyStatus, status::RECENT_CONFLICTS_MAX};
+use super::{
+    ApplyError, ApplyOptions, ApplyState, ApplyStatus, stand_ins::StandIns,
+    status::RECENT_CONFLICTS_MAX,
+};
 use crate::{
     clock,
     postgres::{
@@ -70,9 +73,7 @@ pub(super) struct Writer<'a> {
     pub(super) has_stale: bool,
     /// Change log entries whose conflict an operator has chosen to skip.
     pub(super) skips: Vec<Checkpoint>,
-    /// The stand-in role, which replays DDL instead of the original authors, owns the replicated
-    /// tables.
-    pub(super) has_transferred_ownership: bool,
+    pub(super) stand_ins: Option<StandIns<'a>>,
     /// From this position on, the source's event triggers write notices and stale-table logical
     /// messages are ignored.
     pub(super) notices_since: Option<Lsn>,
@@ -102,6 +103,7 @@ impl<'a> Writer<'a> {
         Self {
             options,
             status,
+            stand_ins: StandIns::of(options, &session),
             session,
             planner: Planner::default(),
             defaults_changed_at: position.commit_time,
@@ -113,7 +115,6 @@ impl<'a> Writer<'a> {
             conflicts: Default::default(),
             has_stale: false,
             skips: Vec::new(),
-            has_transferred_ownership: false,
             notices_since: None,
             source_version: None,
             memberships: HashSet::new(),
@@ -190,12 +191,34 @@ impl<'a> Writer<'a> {
             self.session.deallocate_prepared().await?;
             self.forget_tables();
         }
-        let table = self
-            .session
-            .describe_for_writing(schema, name, uses_defaults);
-        let table = Box::pin(table).await?;
-        self.planner.register_table(schema, name, table);
-        Ok(())
+        loop {
+            let table = self
+                .session
+                .describe_for_writing(schema, name, uses_defaults);
+            let table = Box::pin(table).await?;
+            // The table's code must run with its owner's current privileges. A comparison invalidates the guard.
+            let has_code = table.as_ref().is_some_and(|it| it.guard.is_some());
+            if let Some(stand_ins) = self.stand_ins.as_mut().filter(|_| has_code) {
+                stand_ins.before_code();
+            }
+            if !has_code || !self.refresh_stand_ins().await? {
+                self.planner.register_table(schema, name, table);
+                return Ok(());
+            }
+        }
+    }
+
+    /// Compares the stand-ins with the source if that is due, and returns whether it has. The session must have no pending
+    /// results.
+    pub(super) async fn refresh_stand_ins(&mut self) -> Result<bool, PgError> {
+        let Some(stand_ins) = &mut self.stand_ins else {
+            return Ok(false);
+        };
+        let is_compared = Box::pin(stand_ins.refresh(&mut self.session)).await?;
+        if is_compared {
+            self.forget_tables();
+        }
+        Ok(is_compared)
     }
 
     /// Clears the cached table definitions and their statements. Call this when the session's
@@ -218,6 +241,9 @@ impl<'a> Writer<'a> {
         self.session.sync().await.map_err(classify_fault)?;
         self.is_open = false;
         self.position = position;
+        if let Some(stand_ins) = &mut self.stand_ins {
+            stand_ins.is_retrying = false;
+        }
         let (checkpoint, commit_time) = (self.position.checkpoint, self.position.commit_time);
         let change_count = std::mem::take(&mut self.change_count);
         let (conflict_count, conflicts) = std::mem::take(&mut self.conflicts);
@@ -279,7 +305,7 @@ impl<'a> Writer<'a> {
         self.conflicts = Default::default();
         self.is_open = false;
         self.change_count = 0;
-        self.has_transferred_ownership = false;
+        self.stand_ins = StandIns::of(self.options, &self.session);
         self.memberships.clear();
         self.renames.roll_back_to(self.position.checkpoint);
         self.session.roll_back().await?;
@@ -318,6 +344,14 @@ impl<'a> Writer<'a> {
                 Err(ApplyError::Conflict(Box::new(conflict)).into())
             }
         }
+    }
+
+    pub(super) async fn handle_ddl_conflict(
+        &mut self,
+        at: Checkpoint,
+        found: ConflictKind,
+    ) -> Result<(), Abort> {
+        self.handle_conflict(at, "DDL", String::new(), found).await
     }
 
     /// Records a conflict that does not halt the applier.

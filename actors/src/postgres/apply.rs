@@ -28,6 +28,8 @@ mod resolution;
 
 mod stale;
 
+mod stand_ins;
+
 mod views;
 
 pub mod repair;
@@ -38,4 +40,3 @@ pub use self::{
     session::{APPLICATION_PREFIX, PipelineError, Session},
     stale::Refill,
 };
-pub use super::guard::replay_role::REPLAY_ROLE;

@@ -34,6 +34,12 @@ pub(super) const NAMED: &str = include_str!("ddl/named.sql");
 /// The query for a role's default privileges, run on both the source and the replica.
 pub(super) const DEFAULTS: &str = include_str!("ddl/defaults.sql");
 
+/// The query for the objects on which roles have privileges, run on both the source and the replica.
+pub(super) const SECURABLES: &str = include_str!("ddl/securables.sql");
+
+/// The query for the privileges of roles, run on the source by the event triggers and by the applier.
+pub(super) const PRIVILEGES: &str = include_str!("ddl/privileges.sql");
+
 /// The body of a `DO` block, run before replayed statements and at the end of the initial copy.
 pub(super) const NOT_NULL_NAMES: &str = include_str!("ddl/not_null_names.sql");
 
@@ -44,6 +50,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
         include_str!("ddl/record.sql"),
         include_str!("ddl/corrections.sql"),
         include_str!("ddl/resolution.sql"),
+        include_str!("ddl/authors.sql"),
         include_str!("ddl/owners.sql"),
         include_str!("ddl/grantees.sql"),
         include_str!("ddl/spares.sql"),
@@ -60,11 +67,13 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
         .replace("/* not_null_names.sql */", NOT_NULL_NAMES.trim_end())
         .replace("/* named.sql */", NAMED.trim_end())
         .replace("/* owned.sql */", OWNED.trim_end())
+        .replace("/* securables.sql */", SECURABLES.trim_end())
+        .replace("/* privileges.sql */", PRIVILEGES.trim_end())
 });
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 12;
+const VERSION: u32 = 13;
 
 /// The script that removes DDL capture, in one transaction.
 pub const REMOVE: &str = include_str!("ddl/remove.sql");

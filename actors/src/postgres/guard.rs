@@ -9,12 +9,12 @@ use pgcapture_engine::{
     apply::{
         guard::{Exposure, Guard, Owner, WriteMode},
         muting::Muting,
+        stand_ins::REPLAY_ROLE,
     },
     dump::TableName,
     tables::coverage::sql_name,
 };
 
-use self::replay_role::REPLAY_ROLE;
 use super::{Connection, PgError, Row, quote_ident, quote_literal};
 
 const INSPECT: &str = include_str!("guard/inspect.sql");
@@ -221,7 +221,11 @@ async fn install_guard(
         relation = view;
     }
     run_ddl(connection, muting, statements).await?;
-    Ok(Guard { owner, relation })
+    Ok(Guard {
+        owner,
+        table: table.oid,
+        relation,
+    })
 }
 
 /// The type used to bind the values of a guarded table's column.

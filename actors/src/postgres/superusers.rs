@@ -31,8 +31,14 @@ pub(crate) async fn read(replica: &mut Connection) -> Result<Vec<Superuser>, PgE
     superusers.collect()
 }
 
+pub(crate) async fn names(connection: &mut Connection) -> Result<Vec<String>, PgError> {
+    connection
+        .query_column("SELECT rolname FROM pg_roles WHERE rolsuper", &[])
+        .await
+}
+
 /// Returns the source's ordinary roles that have the name of one of `superusers`.
-pub(crate) async fn namesakes(
+async fn namesakes(
     source: &mut Connection,
     superusers: &[Superuser],
 ) -> Result<Vec<OrdinaryRole>, PgError> {

@@ -14,6 +14,7 @@ mod repair;
 mod rows;
 mod schema;
 mod spares;
+mod stand_ins;
 mod views;
 mod warnings;
 

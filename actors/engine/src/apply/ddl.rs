@@ -127,30 +127,6 @@ pub fn tag_of(change: &Change<'_>) -> String {
     words.join(", ")
 }
 
-/// Rewrites `OWNER TO` and `AUTHORIZATION` clauses for a replica that does not have the source's
-/// owners. The role that runs the statement keeps ownership.
-#[must_use]
-pub fn without_owners(statement: &str) -> String {
-    let words = words(statement, usize::MAX);
-    let is_schema =
-        matches!(words.as_slice(), [verb, kind, ..] if verb == "CREATE" && kind == "SCHEMA");
-    // In `RENAME owner TO x`, `owner` is a column name.
-    let may_give =
-        words.first().is_some_and(|it| it == "ALTER") && !words.iter().any(|it| it == "RENAME");
-    replace_tokens(statement, |[earlier, before], token| {
-        let is = |word: &str, name: &str| word.eq_ignore_ascii_case(name);
-        let is_owner = may_give && is(earlier, "owner") && is(before, "to");
-        if is_schema && is(token, "authorization") && (is(before, "schema") || is(before, "exists"))
-        {
-            // Drop the keyword. The role name that follows is also the schema's name.
-            return Some(String::new());
-        }
-        let is_named = !is(earlier, "schema") && !is(earlier, "exists");
-        let is_authorized = is_schema && is(before, "authorization") && is_named;
-        (is_owner || is_authorized).then(|| "CURRENT_USER".to_owned())
-    })
-}
-
 /// Replaces `SESSION_USER` after `TO` or `AUTHORIZATION` with `login`, the login role on the
 /// source.
 #[must_use]
@@ -513,27 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_clauses_are_removed_or_rewritten_to_current_user() {
-        for (statement, rewritten) in [
-            (
-                "ALTER TABLE t ADD c int, owner /* x */ to \"A b\"",
-                "ALTER TABLE t ADD c int, owner /* x */ to CURRENT_USER",
-            ),
-            (
-                "CREATE SCHEMA s AUTHORIZATION a",
-                "CREATE SCHEMA s AUTHORIZATION CURRENT_USER",
-            ),
-            ("CREATE SCHEMA AUTHORIZATION a", "CREATE SCHEMA  a"),
-        ] {
-            assert_eq!(without_owners(statement), rewritten);
-        }
-        for unchanged in [
-            "ALTER TABLE t RENAME owner TO keeper",
-            "GRANT SELECT ON owner TO reader",
-            "COMMENT ON TABLE t IS 'OWNER TO a'",
-        ] {
-            assert_eq!(without_owners(unchanged), unchanged);
-        }
+    fn session_user_is_replaced_only_where_it_names_a_role() {
         assert_eq!(
             with_login("GRANT ALL ON t TO session_user", "app"),
             "GRANT ALL ON t TO \"app\""

@@ -4,12 +4,18 @@
 //! The same SQL can have a different result on a replica. The applier therefore compares the
 //! outcome of each replayed statement with the recorded effects.
 
-use std::{collections::HashMap, fmt};
+use std::{
+    collections::{BTreeMap, HashMap},
+    fmt,
+};
 
 use serde::Deserialize;
 
 use super::change::Change;
-use crate::{dump::TableName, tables::coverage::OWN_SCHEMA};
+use crate::{
+    dump::TableName,
+    tables::coverage::{OWN_SCHEMA, quote_ident},
+};
 
 /// The command tag of a row that holds a notice instead of a statement.
 pub const NOTICE_TAG: &str = "NOTICE";
@@ -29,6 +35,10 @@ pub struct Effects {
     pub database: String,
     /// Whether the role that ran the statement was a superuser.
     pub superuser: bool,
+    /// The rights of that role. Empty if they were not recorded.
+    pub rights: Rights,
+    /// The source's superusers, if the statement or notice may name a new owner and they were recorded.
+    pub superusers: Option<Vec<String>>,
     /// Start time of the statement's transaction, in microseconds since 2000-01-01.
     pub began: Option<i64>,
     /// The objects that the statement touched.
@@ -66,6 +76,32 @@ pub struct Effects {
     pub owners: Vec<OwnedObject>,
     /// Roles that may have owned these objects in between, and so lost their grants on them.
     pub former_grantees: Vec<String>,
+}
+
+/// The rights of a statement's author that the statement may have needed. The lists can be incomplete.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct Rights {
+    /// The roles that the author is a member of.
+    pub roles: Vec<String>,
+    /// The schemas of the objects that the statement involves, with their owners.
+    pub schemas: BTreeMap<String, String>,
+    /// The privileges on those objects. If the statement may name a new owner, they include those of `roles`.
+    pub privileges: Vec<Privilege>,
+}
+
+/// A privilege that a role has on an object, directly or through other roles.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct Privilege {
+    pub role: String,
+    /// The object type as written in `GRANT`, such as `ROUTINE`.
+    pub kind: String,
+    /// The object's unqualified name. This and `identity` are empty for the database.
+    pub name: String,
+    /// The object's name as written in SQL.
+    pub identity: String,
+    /// For example, `SELECT`.
+    pub privilege: String,
 }
 
 /// The default privileges that a statement gave to new objects.
@@ -147,6 +183,15 @@ pub struct OwnedObject {
     pub version: String,
     /// The other roles that have privileges on the object, if they are known.
     pub grantees: Option<Vec<String>>,
+}
+
+impl OwnedObject {
+    /// Returns the statement that gives the object to `owner`.
+    #[must_use]
+    pub fn transfer_sql(&self) -> String {
+        let owner = quote_ident(&self.owner);
+        format!("ALTER {} {} OWNER TO {owner}", self.keyword, self.identity)
+    }
 }
 
 /// An object that a replayed statement has dropped on the replica.

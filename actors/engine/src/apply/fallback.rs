@@ -29,9 +29,8 @@ pub enum Fallback {
     /// truncated them, and reports that only seconds later. Repeated as long as the error names a
     /// new partition.
     EmptyPartitions,
-    /// Transfer ownership of the replicated tables to the unprivileged role that replays
-    /// statements.
-    TransferOwnership,
+    /// Give the author's stand-in the objects, memberships and privileges that the author now has on the source.
+    AskSourceForRights,
     /// Make the author the owner of the altered domain or enum while the statement runs. PostgreSQL does
     /// not lock such a type, so a change of its owner can commit before an earlier statement does.
     LendOwnership,
@@ -121,7 +120,10 @@ impl FallbackContext<'_> {
                 is_of_rows && sqlstate == FOREIGN_KEY_VIOLATION,
             ),
             (Fallback::EmptyPartitions, is_of_rows),
-            (Fallback::TransferOwnership, is_denied_to_stand_in),
+            (
+                Fallback::AskSourceForRights,
+                is_denied_to_stand_in && !self.is_by_superuser,
+            ),
             (
                 Fallback::LendOwnership,
                 is_denied && self.has_owners && self.needs_type_owner,
@@ -225,12 +227,12 @@ mod tests {
             has_stand_in: true,
             ..FallbackContext::default()
         };
-        assert_eq!(all(create, "42501"), [TransferOwnership]);
+        assert_eq!(all(create, "42501"), [AskSourceForRights]);
         let create = FallbackContext {
             is_by_superuser: true,
             ..create
         };
-        assert_eq!(all(create, "42501"), [TransferOwnership, AsSuperuser]);
+        assert_eq!(all(create, "42501"), [AsSuperuser]);
     }
 
     #[test]

@@ -1,9 +1,14 @@
 //! Removes changes of privileges from the DDL for a replica that lacks the source's owners.
 //!
-//! One role owns all objects there and runs every author's statements. A `GRANT` would use that role's
-//! privileges instead of its author's, and would bypass the row security that the replica lacks.
+//! A role of that replica may have the name of an unrelated role of the source. A `GRANT` would also bypass the row security
+//! that the replica lacks.
 
 use super::ddl::{Kind, Tokens, split, words};
+
+#[must_use]
+pub fn changes_only_privileges(tag: &str) -> bool {
+    matches!(tag, "GRANT" | "REVOKE" | "ALTER DEFAULT PRIVILEGES")
+}
 
 /// Returns a query string without its changes of privileges. A superuser's `REVOKE` is kept.
 #[must_use]

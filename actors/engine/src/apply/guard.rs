@@ -71,6 +71,8 @@ impl Exposure {
 pub struct Guard {
     /// OID of the role that runs the statements.
     pub owner: u32,
+    /// OID of the table. Its code must not write to another one.
+    pub table: u32,
     /// The quoted relation name in the statements: the table, or a view of it if the owner lacks a
     /// privilege on the table.
     pub relation: String,
@@ -107,8 +109,8 @@ impl Guard {
     }
 
     fn call(&self, statement: &str) -> String {
-        let owner = self.owner;
-        format!("pg_temp.pgcapture_run_as({owner}::oid, {statement}::text)")
+        let Self { owner, table, .. } = self;
+        format!("pg_temp.pgcapture_run_as({owner}::oid, {statement}::text, {table}::oid)")
     }
 
     /// `COALESCE` gives a literal the column's type without naming it: the owner may lack access to the type's schema.

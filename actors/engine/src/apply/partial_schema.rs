@@ -3,10 +3,67 @@
 use std::collections::BTreeSet;
 
 use super::{
-    ddl::{Kind, Tokens, upper_tokens, words},
+    ddl::{Context, Kind, Tokens, upper_tokens, words},
     effects::Effects,
+    fallback::FallbackContext,
+    grants::{changes_only_privileges, without_grants},
+    owner_clauses::replace_owners,
+    stand_ins::{Setup, with_stand_ins},
 };
 use crate::tables::coverage::quote_ident;
+
+/// A statement as such a replica runs it.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Adapted {
+    pub sql: String,
+    pub context: Context,
+    /// Set if a stand-in runs the statement.
+    pub setup: Option<Setup>,
+}
+
+impl Adapted {
+    /// `schemas` are created first if the replica lacks them.
+    #[must_use]
+    pub fn of(
+        sql: &str,
+        context: Context,
+        effects: Option<&Effects>,
+        circumstances: &FallbackContext<'_>,
+        schemas: &[&str],
+    ) -> Self {
+        let FallbackContext {
+            tag,
+            is_by_superuser,
+            has_stand_in,
+            ..
+        } = *circumstances;
+        let is_kept = match changes_only_privileges(tag) {
+            true => tag == "REVOKE" && is_by_superuser,
+            false => !sets_public_owner(sql),
+        };
+        let mut sql = without_grants(if is_kept { sql } else { "" }, is_by_superuser);
+        if tag == "ALTER TABLE" {
+            sql = adapt_alter_table(&sql);
+        }
+        // A `REVOKE` evaluates no code, and would only warn if its role did not own the object.
+        let needs_stand_in = has_stand_in && is_kept && tag != "REVOKE";
+        let author = context.role.clone().unwrap_or_default();
+        // A statement without an author is one of our event triggers.
+        if needs_stand_in && !author.is_empty() {
+            return Self {
+                setup: Some(Setup::of(&author, &sql, effects, schemas)),
+                sql: with_stand_ins(&sql, &author),
+                context: context.for_stand_in(),
+            };
+        }
+        let sql = replace_owners(&sql, &author, |_| "CURRENT_USER".to_owned());
+        Self {
+            sql: create_schemas_sql(schemas) + &sql,
+            context: context.without_role(),
+            setup: None,
+        }
+    }
+}
 
 /// Returns whether a replica can omit a statement that has failed for a missing object. That is so if the
 /// statement only affects triggers, rules or policies, or if only its own target can be the missing object.
@@ -31,10 +88,19 @@ pub fn is_dispensable(tag: &str, sql: &str) -> bool {
     }
 }
 
-/// Returns whether a statement is `ALTER SCHEMA … OWNER TO`. The replay role does not own `public`.
+/// Returns whether a statement is `ALTER SCHEMA … OWNER TO`. The replica's administrator may own the schema.
 #[must_use]
 pub fn sets_schema_owner(tag: &str, sql: &str) -> bool {
     tag == "ALTER SCHEMA" && upper_tokens(sql).windows(2).any(|it| it == ["OWNER", "TO"])
+}
+
+/// Returns whether a statement is `ALTER SCHEMA public OWNER TO`. The new owner could drop the replica's own tables.
+fn sets_public_owner(sql: &str) -> bool {
+    let tokens = upper_tokens(sql);
+    let tokens = Vec::from_iter(tokens.iter().map(String::as_str));
+    let is_public =
+        |name: &str| name == "PUBLIC" || name == "\"PUBLIC\"" && sql.contains("\"public\"");
+    matches!(tokens.as_slice(), ["ALTER", "SCHEMA", name, "OWNER", ..] if is_public(name))
 }
 
 /// Returns whether a replica can do without a statement if it has none of the statement's objects.
@@ -46,8 +112,7 @@ pub fn may_omit(tag: &str, effects: &Effects) -> bool {
 
 /// Rewrites an `ALTER TABLE` to accept a missing constraint, such as a foreign key to a table that is not
 /// captured. Also keeps row security from applying to the table's owner, who writes the changes.
-#[must_use]
-pub fn adapt_alter_table(sql: &str) -> String {
+fn adapt_alter_table(sql: &str) -> String {
     let names = upper_tokens(sql);
     let names = Vec::from_iter(names.iter().map(String::as_str));
     let (mut adapted, mut index) = (String::with_capacity(sql.len()), 0);
@@ -66,23 +131,26 @@ pub fn adapt_alter_table(sql: &str) -> String {
     adapted
 }
 
-/// Returns the statements that create the schemas into which `sql` puts objects. The initial copy has
-/// omitted the schemas without a captured table.
+/// Returns the schemas into which `sql` puts objects. The initial copy has omitted the schemas without a captured table.
 #[must_use]
-pub fn create_schemas_sql(tag: &str, sql: &str, effects: &Effects) -> String {
+pub fn target_schemas<'a>(tag: &str, sql: &str, effects: &'a Effects) -> Vec<&'a str> {
     let moves = || {
         words(sql, usize::MAX)
             .windows(2)
             .any(|it| it == ["SET", "SCHEMA"])
     };
     if tag == "CREATE SCHEMA" || !tag.starts_with("CREATE ") && !moves() {
-        return String::new();
+        return Vec::new();
     }
     let made = effects.made.iter().map(|it| &it.name.schema);
     let schemas = effects.objects.iter().map(|it| &it.schema).chain(made);
     let schemas = BTreeSet::from_iter(schemas.filter(|it| *it != "public"));
-    let create = |name: &String| format!("CREATE SCHEMA IF NOT EXISTS {};\n", quote_ident(name));
-    schemas.into_iter().map(create).collect()
+    schemas.into_iter().map(String::as_str).collect()
+}
+
+fn create_schemas_sql(schemas: &[&str]) -> String {
+    let create = |name: &&str| format!("CREATE SCHEMA IF NOT EXISTS {};\n", quote_ident(name));
+    schemas.iter().map(create).collect()
 }
 
 #[cfg(test)]
@@ -96,6 +164,43 @@ mod tests {
         assert!(!alter("DISABLE TRIGGER a, ADD v missing_type"));
         assert!(!alter("ADD trigger missing_type"));
         assert!(!is_dispensable("CREATE INDEX", ""));
+    }
+
+    #[test]
+    fn the_replicas_superuser_runs_no_text_of_an_ordinary_role() {
+        let adapt = |tag, sql, is_by_superuser| {
+            let circumstances = FallbackContext {
+                tag,
+                is_by_superuser,
+                has_stand_in: true,
+                ..FallbackContext::default()
+            };
+            let context = Context {
+                role: Some("app".to_owned()),
+                ..Context::default()
+            };
+            let adapted = Adapted::of(sql, context, None, &circumstances, &[]);
+            (adapted.sql, adapted.context.role)
+        };
+        let omitted = (String::new(), None);
+        let revoke = "REVOKE ALL ON t FROM a";
+        assert_eq!(adapt("REVOKE", revoke, true), (revoke.to_owned(), None));
+        assert_eq!(adapt("REVOKE", revoke, false), omitted);
+        assert_eq!(
+            adapt(
+                "GRANT",
+                r"GRANT ALL ON ROUTINE f(t('\'; SELECT')) TO a",
+                false
+            ),
+            omitted
+        );
+        assert_eq!(
+            adapt("ALTER SCHEMA", "alter schema \"public\" owner to a", true),
+            omitted
+        );
+        let (sql, role) = adapt("ALTER SCHEMA", "ALTER SCHEMA \"Public\" OWNER TO a", false);
+        assert!(sql.contains("\"pgcapture_as_a\""), "{sql}");
+        assert_eq!(role.as_deref(), Some("pgcapture_as_app"));
     }
 
     #[test]

@@ -6,7 +6,10 @@
 
 use std::collections::VecDeque;
 
-use super::ddl::{Context, Kind, Tokens, words};
+use super::{
+    ddl::{Context, Kind, Tokens, words},
+    stand_ins::Setup,
+};
 use crate::{checkpoint::Checkpoint, lsn::PgTime};
 
 /// The number of renames that are remembered.
@@ -34,6 +37,8 @@ pub struct Rename {
     pub undo_sql: String,
     /// Both statements run in this context, so neither has more privileges than the rename had.
     pub context: Context,
+    /// The rights of the stand-in that ran the rename, if one did.
+    pub setup: Option<Setup>,
 }
 
 impl Rename {
@@ -48,7 +53,7 @@ pub struct Renames(VecDeque<Rename>);
 
 impl Renames {
     /// Remembers a replayed statement if it is a rename.
-    pub fn record(&mut self, at: Checkpoint, sql: &str, context: &Context) {
+    pub fn record(&mut self, at: Checkpoint, sql: &str, context: &Context, setup: Option<&Setup>) {
         let Some(undo_sql) = undo_sql(sql) else {
             return;
         };
@@ -61,6 +66,7 @@ impl Renames {
             sql: sql.to_owned(),
             undo_sql,
             context: context.clone(),
+            setup: setup.cloned(),
         });
     }
 
@@ -140,7 +146,12 @@ mod tests {
         let mut renames = Renames::default();
         for lsn in 1..=4 {
             let sql = format!("ALTER TYPE t{lsn} RENAME TO u");
-            renames.record(Checkpoint::new(Lsn(lsn), 1), &sql, &Context::default());
+            renames.record(
+                Checkpoint::new(Lsn(lsn), 1),
+                &sql,
+                &Context::default(),
+                None,
+            );
             if lsn < 4 {
                 renames.end_transaction(PgTime(lsn.cast_signed()));
             }

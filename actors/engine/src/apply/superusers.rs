@@ -95,6 +95,14 @@ pub fn promotions(
     }
 }
 
+/// Describes those of the replica's `superusers` that would get objects although they are ordinary roles of the source.
+#[must_use]
+pub fn promoted_owners(superusers: &[Superuser], on_source: &[String]) -> Option<String> {
+    let promoted = superusers.iter().filter(|it| !on_source.contains(&it.name));
+    let promoted = Vec::from_iter(promoted);
+    (!promoted.is_empty()).then(|| describe(&promoted, "the replica"))
+}
+
 /// Names promoted roles, and the statements after which the replica accepts them. The replica of an upgrade is read-only
 /// by default.
 #[must_use]

@@ -1,26 +1,14 @@
 //! Changes the ownership of objects on a logical replica.
-//!
-//! A replica that has the whole schema replays `REASSIGN OWNED`. Any other replica lacks the
-//! source's roles. If its applier is a superuser, the unprivileged role `pgcapture_replay` replays
-//! DDL and must therefore own the replicated objects.
 
-use pgcapture_engine::{
-    apply::effects::{Effects, Object, OwnedObject},
-    dump::TableName,
-    tables::coverage::sql_name,
-};
+use pgcapture_engine::apply::effects::{Effects, Object, OwnedObject};
 
 use super::Session;
-use crate::postgres::{
-    PgError,
-    ddl::OWNED,
-    guard::{self, replay_role::transfer_ownership_sql},
-    quote_ident,
-};
+use crate::postgres::{PgError, ddl::OWNED, guard, stand_ins};
 
 /// These methods require a session with no statements in flight.
 impl Session {
-    /// Transfers the objects of former owners to the roles that own them on the source.
+    /// Transfers the objects of former owners to the roles that own them on the source. On a replica without
+    /// the source's roles, `effects` must name their stand-ins.
     pub(crate) async fn reassign(&mut self, effects: &Effects) -> Result<(), PgError> {
         let sql = format!(
             "SELECT keyword, (pg_identify_object(classid, objid, 0)).identity, rolname, grantees FROM (\n{OWNED}\n) owned \
@@ -41,11 +29,11 @@ impl Session {
                 ..OwnedObject::default()
             });
         }
-        let moved = effects.reassigned(&found).into_iter();
-        let statements = moved.map(|it| {
-            let owner = quote_ident(&it.owner);
-            format!("ALTER {} {} OWNER TO {owner}", it.keyword, it.identity)
-        });
+        let moved = effects.reassigned(&found);
+        let statements = match self.has_owners {
+            true => moved.iter().map(OwnedObject::transfer_sql).collect(),
+            false => stand_ins::transfer_sql(&moved),
+        };
         let mut all = guard::drops(&mut self.connection).await?;
         all.extend(statements);
         self.run_own_ddl(all).await
@@ -78,22 +66,6 @@ impl Session {
         let sql = "SELECT format('ALTER TYPE %s.%I OWNER TO %I', typnamespace::regnamespace, typname, $2::text) \
              FROM pg_type WHERE oid = $1";
         let statements = self.connection.query_column(sql, &[&oid, &role]).await?;
-        self.run_own_ddl(statements).await
-    }
-
-    /// Creates the `pgcapture_replay` role and makes it the owner of `relations` and their
-    /// dependencies. Only objects that the session's role owns are transferred.
-    pub(crate) async fn transfer_to_replay_role(
-        &mut self,
-        relations: &[TableName],
-    ) -> Result<(), PgError> {
-        let roots = "SELECT 'pg_class'::regclass::oid, to_regclass(name)::oid FROM unnest($1) name";
-        let names: Vec<String> = relations.iter().map(sql_name).collect();
-        self.connection
-            .batch_execute(&Self::default_plans_sql())
-            .await?;
-        let statements = transfer_ownership_sql(&mut self.connection, roots, &[&names]).await?;
-        self.set_up().await?;
         self.run_own_ddl(statements).await
     }
 }

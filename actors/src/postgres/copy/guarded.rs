@@ -4,19 +4,17 @@
 //! run them. The replica's role runs all other entries.
 
 use pgcapture_engine::{
-    apply::initial_copy::{
-        EntryKey, GuardedEntries, GuardedEntry, ObjectId, Step, not_null_lookalikes, steps,
+    apply::{
+        initial_copy::{
+            EntryKey, GuardedEntries, GuardedEntry, ObjectId, Step, not_null_lookalikes, steps,
+        },
+        stand_ins::stand_in,
     },
     codes::initial_copy as codes,
 };
 
 use super::{CopyError, Plan, Target, code_entries::entries_sql};
-use crate::postgres::{
-    Connection, PgError,
-    ddl::NOT_NULL_NAMES,
-    guard::{self, replay_role::REPLAY_ROLE},
-    quote_literal,
-};
+use crate::postgres::{Connection, PgError, ddl::NOT_NULL_NAMES, guard, quote_literal};
 
 const CHANGED: &str = include_str!("guarded/changed.sql");
 const INSTALL: &str = include_str!("guarded/install.sql");
@@ -103,8 +101,8 @@ fn step_sql(step: &Step<'_>) -> String {
         Step::Direct(statement) => (*statement).to_owned(),
         Step::Guarded(entry, statements) => format!(
             "CALL pg_temp.pgcapture_restore({}, {}, {}, {}, {})",
-            quote_literal(entry.owner.as_deref().unwrap_or(REPLAY_ROLE)),
-            entry.owner.is_none(),
+            quote_literal(&entry.owner),
+            entry.is_stand_in,
             quote_literal(&entry.needs),
             statements.len(),
             quote_literal(&statements.join(";\n"))
@@ -141,7 +139,7 @@ impl Target {
                 .query_column::<String>(OTHER_ROLES, &[])
                 .await;
             let others = others.map_err(CopyError::on_target("look up roles"))?;
-            entries.retain(|_, entry| entry.owner.as_ref().is_some_and(|it| others.contains(it)));
+            entries.retain(|_, entry| others.contains(&entry.owner));
         }
         Ok(entries)
     }
@@ -172,8 +170,10 @@ async fn read_entries(
             Some(name) => EntryKey::Attach(name),
             None => EntryKey::Object((row.get("classid")?, row.get("objid")?)),
         };
+        let owner: String = row.get("owner_name")?;
         let entry = GuardedEntry {
-            owner: has_owners.then_some(row.get("owner_name")?),
+            owner: if has_owners { owner } else { stand_in(&owner) },
+            is_stand_in: !has_owners,
             needs: row.get("needs")?,
         };
         entries.insert(key, entry);

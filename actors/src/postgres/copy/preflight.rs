@@ -116,7 +116,8 @@ pub async fn preflight(
     });
     let plan = read_plan(&mut on_source, scope).await?;
     findings.push(summarize_plan(&plan, &scope.publication));
-    for error in whole::obstacles(&mut on_source, &mut on_replica, &plan).await? {
+    let obstacles = whole::obstacles(&mut on_source, &mut on_replica, &plan).await?;
+    for error in obstacles.errors {
         findings.push(Finding::failed(error.error_code(), error.to_string()));
     }
     for table in &plan.tables {
@@ -137,6 +138,11 @@ pub async fn preflight(
         );
         findings.push(Finding::warning(&codes::OID_COLUMNS, text));
     }
+    findings.extend(
+        obstacles
+            .promoted_authors
+            .map(|text| Finding::warning(&codes::PROMOTED_ROLE, text)),
+    );
     if plan.is_whole {
         check_authors(&mut findings, &mut on_source, &mut on_replica).await?;
     }
@@ -145,14 +151,12 @@ pub async fn preflight(
     Ok(findings)
 }
 
-/// Warns of the roles whose DDL the replica would reject.
+/// Warns of the roles that lack privileges on the replica's database.
 async fn check_authors(
     findings: &mut Vec<Finding>,
     source: &mut Connection,
     replica: &mut Connection,
 ) -> Result<(), CopyError> {
-    let promoted = whole::promotions(source, replica).await?.warning;
-    findings.extend(promoted.map(|text| Finding::warning(&codes::PROMOTED_ROLE, text)));
     let missing = whole::privilege_corrections(source, replica).await;
     let missing = missing.map_err(CopyError::on_target("compare the database privileges"))?;
     if !missing.is_empty() {

@@ -71,7 +71,7 @@ impl Stream {
             .batch_execute("BEGIN")
             .await
             .map_err(writing())?;
-        // The source's triggers and rules do not exist here yet, and `Target::transfer_to_replay_role` has set
+        // The source's triggers and rules do not exist here yet, and `Target::transfer_to_stand_ins` has set
         // the owners.
         let (target, muting) = (&mut self.target, Muting::default());
         let prepared =

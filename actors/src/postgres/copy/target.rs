@@ -29,6 +29,7 @@ use crate::postgres::{
         replay_role::{CLOSE_DEFINERS, transfer_ownership_sql},
     },
     quote_literal,
+    stand_ins::{align_owners_sql, align_privileges_sql},
 };
 
 /// Maximum number of conflicting tables to name in an error.
@@ -137,7 +138,7 @@ impl Target {
     /// For example [`codes::NOT_EMPTY`], with the conflicting names.
     pub async fn check(&mut self, source: &mut Connection, plan: &Plan) -> Result<(), CopyError> {
         let obstacles = whole::obstacles(source, &mut self.connection, plan).await?;
-        if let Some(error) = obstacles.into_iter().next() {
+        if let Some(error) = obstacles.errors.into_iter().next() {
             return Err(error);
         }
         let found = conflicting_relations(&mut self.connection, &plan.created).await;
@@ -198,17 +199,17 @@ impl Target {
             .map_err(schema_error("create the tables"))
     }
 
-    /// Transfers the copied objects to the `pgcapture_replay` role. This is done only if a
+    /// Transfers the copied objects to the stand-ins of their owners. This is done only if a
     /// superuser owns them in place of the source's roles, and if DDL will be replayed, a table contains
     /// code chosen by such a role, or the restore `has_guarded_entries`. The check for code runs on the
     /// source, because the replica has no indexes yet.
-    pub async fn transfer_to_replay_role(
+    pub async fn transfer_to_stand_ins(
         &mut self,
         source: &mut Connection,
         plan: &Plan,
         has_guarded_entries: bool,
     ) -> Result<(), CopyError> {
-        let doing = "transfer the tables to an unprivileged role";
+        let doing = "transfer the tables to unprivileged roles";
         if plan.is_whole || !self.is_superuser().await? {
             return Ok(());
         }
@@ -219,10 +220,20 @@ impl Target {
         // SECURITY DEFINER. Extensions are left out, so that their schemas keep their owners.
         let made = "SELECT o.* FROM pgcapture.copies, unnest(catalogs, objects) o (classid, objid) \
              WHERE classid <> 'pg_extension'::regclass";
-        let statements = transfer_ownership_sql(&mut self.connection, made, &[]).await;
-        let statements = statements.map_err(CopyError::on_target(doing))?;
-        let sql = format!("BEGIN; {}; COMMIT", statements.join("; "));
-        self.run(&sql).await.map_err(CopyError::on_target(doing))
+        let transferred = async {
+            let statements = transfer_ownership_sql(&mut self.connection, made, &[]).await?;
+            self.run_together(&statements).await?;
+            let statements = align_owners_sql(source, &mut self.connection, &[]).await?;
+            self.run_together(&statements).await?;
+            let statements = align_privileges_sql(source, &mut self.connection, &[]).await?;
+            self.run_together(&statements).await
+        };
+        transferred.await.map_err(CopyError::on_target(doing))
+    }
+
+    async fn run_together(&mut self, statements: &[String]) -> Result<(), PgError> {
+        self.run(&format!("BEGIN; {}; COMMIT", statements.join("; ")))
+            .await
     }
 
     /// Completes the copy: creates the post-data objects and stores the position, in one

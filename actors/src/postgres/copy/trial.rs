@@ -66,7 +66,9 @@ impl TrialRestore {
     async fn sections(&mut self, target: &mut Target) -> Result<[Section; 2], CopyError> {
         let (source, archive) = (&mut self.source, &self.archive);
         // As in the initial copy, check the archive's own snapshot for code that would run as a superuser.
-        let mut obstacles = whole::obstacles(source, &mut target.connection, &self.plan).await?;
+        let mut obstacles = whole::obstacles(source, &mut target.connection, &self.plan)
+            .await?
+            .errors;
         obstacles.retain(|it| it.error_code().code != codes::REFERS_TO_UNCAPTURED.code);
         if let Some(obstacle) = obstacles.pop() {
             return Err(obstacle);

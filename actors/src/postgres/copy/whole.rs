@@ -187,14 +187,21 @@ impl Plan {
     }
 }
 
-/// Returns the problems that prevent creating the whole schema on the replica.
+#[derive(Debug, Default)]
+pub(super) struct Obstacles {
+    /// The problems that prevent creating the whole schema on the replica.
+    pub(super) errors: Vec<CopyError>,
+    /// Names the roles whose DDL the replica would reject, because they are superusers only there.
+    pub(super) promoted_authors: Option<String>,
+}
+
 pub(super) async fn obstacles(
     source: &mut Connection,
     replica: &mut Connection,
     plan: &Plan,
-) -> Result<Vec<CopyError>, CopyError> {
+) -> Result<Obstacles, CopyError> {
     if !plan.is_whole {
-        return Ok(Vec::new());
+        return Ok(Obstacles::default());
     }
     let roles = used_roles(source).await;
     let roles = roles.map_err(CopyError::on_source("list the roles that the schema uses"))?;
@@ -250,12 +257,15 @@ pub(super) async fn obstacles(
         names.truncate(REPORTED_MAX);
         CopyError::check(error_code, format!("{text} {}{more}", names.join(", ")))
     });
-    let promoted = promotions(source, replica).await?.error;
-    let promoted = promoted.map(|text| CopyError::check(&codes::PROMOTED_ROLE, text));
-    Ok(promoted.into_iter().chain(errors).collect())
+    let Promotions { error, warning } = promotions(source, replica).await?;
+    let promoted = error.map(|text| CopyError::check(&codes::PROMOTED_ROLE, text));
+    Ok(Obstacles {
+        errors: promoted.into_iter().chain(errors).collect(),
+        promoted_authors: warning,
+    })
 }
 
-pub(super) async fn promotions(
+async fn promotions(
     source: &mut Connection,
     replica: &mut Connection,
 ) -> Result<Promotions, CopyError> {

@@ -162,6 +162,8 @@ BEGIN
             'began', (extract(epoch FROM transaction_timestamp() - '2000-01-01 UTC') * 1000000)::bigint,
             'defaults', CASE WHEN author IS NOT NULL AND tag ~ '^(CREATE |ALTER TABLE$|NOTICE$)'
                 THEN pgcapture.default_privileges(author) END,
+            'superusers', CASE WHEN effects ? 'owners' OR statement ~* '[[:<:]](owner|authorization)[[:>:]]'
+                THEN ARRAY(SELECT rolname FROM pg_roles WHERE rolsuper) END,
             'superuser', (SELECT rolsuper FROM pg_roles WHERE rolname = author))));
 EXCEPTION WHEN query_canceled OR OTHERS THEN
     IF is_locked THEN
@@ -466,7 +468,7 @@ $function$;
 -- extensions, and objects of this server: publications, subscriptions, user mappings and our own schema.
 CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
--- pgcapture DDL capture, version 12
+-- pgcapture DDL capture, version 13
 DECLARE
     is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
     author text := current_setting('pgcapture.caller_role', true);
@@ -577,6 +579,10 @@ BEGIN
     -- This stays a string, because the statement's code can change the setting.
     effects := coalesce(effects, '{}')
         || jsonb_build_object('shadowing', nullif(current_setting(pgcapture.shadowing_setting(stack), true), ''));
+    IF author IS NOT NULL AND TG_EVENT <> 'ddl_command_start' AND TG_TAG NOT IN ('GRANT', 'REVOKE') THEN
+        effects := effects
+            || jsonb_build_object('rights', pgcapture.author_rights(author, found.words, TG_EVENT = 'ddl_command_end'));
+    END IF;
     number := pgcapture.recorded_count() + 1;
     PERFORM set_config('pgcapture.recorded', number::text, true);
     -- The rest of the client's message is not written: it may hold passwords and rows.

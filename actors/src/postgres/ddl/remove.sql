@@ -13,7 +13,8 @@ BEGIN
     -- With those of earlier releases.
     ours := ARRAY(SELECT p.oid FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace
         WHERE nspname = 'pgcapture' AND proname IN (
-            'accepts_updates', 'add_table', 'after_table', 'altered_tables', 'are_unselected', 'await_granted_tables', 'await_node',
+            'accepts_updates', 'add_table', 'after_table', 'altered_tables', 'are_unselected', 'author_rights',
+            'await_granted_tables', 'await_node',
             'await_publication', 'awaits_ancestor', 'before_ddl', 'block_grants', 'call_stack', 'callers_publication',
             'check_files', 'check_operations', 'check_owners', 'column_types', 'default_privileges', 'delete_membership',
             'detach_correction', 'detach_once', 'detach_preparation', 'detached_partition', 'dropped_objects',

@@ -37,6 +37,7 @@ $function$;
 CREATE OR REPLACE FUNCTION pgcapture.report_made(id oid)
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
+    author constant text := current_setting('pgcapture.caller_role');
     made constant jsonb := (
         SELECT jsonb_build_object('schema', nspname, 'table', relname, 'has_rows', pg_relation_size(id) > 0,
             'sql', concat_ws(' ', 'CREATE', CASE relpersistence WHEN 'u' THEN 'UNLOGGED' END, 'TABLE', id::regclass,
@@ -50,8 +51,8 @@ DECLARE
         FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = id);
 BEGIN
     PERFORM pgcapture.tell_of_table('table_made', id, made ->> 'sql');
-    PERFORM pgcapture.write_notice(jsonb_build_object('made', made) || pgcapture.table_schemas(),
-        current_setting('pgcapture.caller_role'));
+    PERFORM pgcapture.write_notice(
+        jsonb_build_object('made', made, 'rights', pgcapture.author_rights(author, '', true)) || pgcapture.table_schemas(), author);
 END
 $function$;
 

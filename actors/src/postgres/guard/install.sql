@@ -43,12 +43,47 @@ BEGIN
         entry, owner_id::regrole);
 END $$;
 
--- Returns the number of rows that the statement has written.
+-- Returns how many rows the session has written to each permanent table that the transaction may have written to, except
+-- `target` and its partitions. Each item is the count and the table's name.
+CREATE FUNCTION pg_temp.pgcapture_other_writes(target oid) RETURNS text[] LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN ARRAY(
+        SELECT written || ' ' || relation::regclass FROM pg_locks, LATERAL (
+            SELECT pg_stat_get_xact_tuples_inserted(relation) + pg_stat_get_xact_tuples_updated(relation)
+                + pg_stat_get_xact_tuples_deleted(relation)
+        ) AS counted (written)
+        WHERE CASE WHEN pid = pg_backend_pid() AND mode = 'RowExclusiveLock' AND relation >= 16384 AND relation <> target THEN
+            written > 0 AND (SELECT relkind = 'r' AND relpersistence = 'p' FROM pg_class WHERE oid = relation)
+            AND target NOT IN (SELECT relid::oid FROM pg_partition_ancestors(relation))
+        END);
+END $$;
+
+-- The source has run the same code, and the rows that it wrote there arrive in the stream. Only the replica's own triggers
+-- and rules may write more. Those of the source are disabled.
+CREATE PROCEDURE pg_temp.pgcapture_reject_other_writes(target oid, writes_before text[]) LANGUAGE plpgsql AS $$
+DECLARE
+    write text := (SELECT min(w) FROM unnest(pg_temp.pgcapture_other_writes(target)) AS w WHERE w <> ALL (writes_before));
+BEGIN
+    IF write IS NULL THEN
+        RETURN;
+    END IF;
+    IF NOT EXISTS (
+        SELECT FROM (SELECT target UNION SELECT relid FROM pg_partition_tree(target)) AS tree (id)
+        WHERE EXISTS (SELECT FROM pg_trigger WHERE tgrelid = id AND tgenabled IN ('A', 'R'))
+            OR EXISTS (SELECT FROM pg_rewrite WHERE ev_class = id AND ev_enabled IN ('A', 'R'))
+    ) THEN
+        RAISE integrity_constraint_violation USING MESSAGE = format(
+            'a function of table %s wrote to table %s, which it must skip while session_replication_role is replica',
+            target::regclass, substr(write, strpos(write, ' ') + 1));
+    END IF;
+END $$;
+
+-- Returns the number of rows that the statement has written to `target`, which is NULL if the statement is DDL.
 --
 -- A security-restricted operation still allows DDL, and PL/pgSQL can replace a cursor in it. Either could make the session
 -- run the owner's code later, with its own rights. Both are errors here. If the statement itself is DDL, the caller must
 -- detect other DDL.
-CREATE FUNCTION pg_temp.pgcapture_run_as(owner_id oid, statement text, is_ddl boolean DEFAULT FALSE) RETURNS bigint
+CREATE FUNCTION pg_temp.pgcapture_run_as(owner_id oid, statement text, target oid) RETURNS bigint
 LANGUAGE plpgsql AS $$
 DECLARE
     entry text := 'pg_temp.pgcapture_owner_' || owner_id;
@@ -56,6 +91,7 @@ DECLARE
         pg_rewrite, pg_operator, pg_namespace}';
     changes_before numeric;
     cursors_before text[];
+    writes_before text[];
     written bigint;
 BEGIN
     IF NOT EXISTS (SELECT FROM pg_class WHERE oid = to_regclass(entry) AND relowner = owner_id) THEN
@@ -65,6 +101,7 @@ BEGIN
     SELECT sum(pg_stat_get_xact_tuples_inserted(c) + pg_stat_get_xact_tuples_updated(c)),
         ARRAY(SELECT ROW(k.name, k.statement, extract(epoch FROM k.creation_time))::text FROM pg_cursors k WHERE k.name <> '')
     INTO changes_before, cursors_before FROM unnest(catalogs) c;
+    writes_before := pg_temp.pgcapture_other_writes(target);
 
     PERFORM set_config('pgcapture.pending_statement', statement, true) IS NULL, setval('pg_temp.pgcapture_row_count', -1);
     EXECUTE 'ANALYZE ' || entry;
@@ -75,7 +112,7 @@ BEGIN
         RAISE object_not_in_prerequisite_state USING MESSAGE = format('a statement did not run as role %s', owner_id::regrole);
     END IF;
     IF (SELECT sum(pg_stat_get_xact_tuples_inserted(c) + pg_stat_get_xact_tuples_updated(c)) <> changes_before
-        AND NOT is_ddl OR cursors_before <> '{}' AND NOT cursors_before
+        AND target IS NOT NULL OR cursors_before <> '{}' AND NOT cursors_before
             <@ ARRAY(SELECT ROW(k.name, k.statement, extract(epoch FROM k.creation_time))::text FROM pg_cursors k)
         FROM unnest(catalogs) c)
     THEN
@@ -83,6 +120,7 @@ BEGIN
             'a function of a table of role %s changed the schema or closed a cursor while rows were written',
             owner_id::regrole);
     END IF;
+    CALL pg_temp.pgcapture_reject_other_writes(target, writes_before);
     RETURN written;
 END $$;
 

@@ -1,18 +1,17 @@
-//! The unprivileged `pgcapture_replay` role. It owns a replica's tables if the replica lacks the
-//! source's roles and is written by a superuser.
+//! The unprivileged `pgcapture_replay` role. If a replica lacks the source's roles and is written by a superuser, this role
+//! takes the replicated objects from that superuser. Each then goes to the stand-in of its owner on the source.
+
+use pgcapture_engine::apply::stand_ins::REPLAY_ROLE;
 
 use crate::postgres::{Connection, Parameter, PgError, ddl::OWNED};
 
-/// The role that replays DDL and writes guarded tables in place of roles that do not exist on the
-/// replica. It cannot log in.
-pub const REPLAY_ROLE: &str = "pgcapture_replay";
-
 /// Takes `EXECUTE` from `PUBLIC` on the `SECURITY DEFINER` routines that this transaction has written.
-/// Without the source's owners, they run as the owner of all tables.
+/// The source's grants are not replayed, so everyone could otherwise call them.
 pub(in crate::postgres) const CLOSE_DEFINERS: &str = "DO $close$ DECLARE routine regprocedure; BEGIN \
      FOR routine IN SELECT p.oid FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace \
       WHERE p.oid >= 16384 AND prosecdef AND nspname !~ '^(pg_|pgcapture$)' \
-      AND pg_get_userbyid(proowner) IN (current_user, 'pgcapture_replay') AND pg_has_role(proowner, 'USAGE') \
+      AND (pg_get_userbyid(proowner) = current_user OR pg_get_userbyid(proowner) ~ '^pgcapture_(replay$|as_|for_)') \
+      AND pg_has_role(proowner, 'USAGE') \
       AND age(pg_current_xact_id()::xid)::bigint - age(p.xmin) BETWEEN 0 AND 10000000 \
       AND has_function_privilege('public', p.oid, 'EXECUTE') \
       AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = p.tableoid AND objid = p.oid AND deptype = 'e') \

@@ -91,7 +91,7 @@ async fn a_role_with_the_name_of_the_replicas_login_must_be_trusted_first() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reassign_owned_gives_nothing_to_a_superuser_of_only_the_replica() -> Result<()> {
+async fn a_change_of_owner_gives_nothing_to_a_superuser_of_only_the_replica() -> Result<()> {
     let roles = "CREATE ROLE team; CREATE ROLE app IN ROLE team";
     let pair = Pair::of(
         &format!("{SCHEMA}; {roles}; ALTER TABLE t OWNER TO team"),
@@ -103,9 +103,16 @@ async fn reassign_owned_gives_nothing_to_a_superuser_of_only_the_replica() -> Re
     pair.follow("--whole-schema").await?;
     pair.until_applied().await?;
     source
+        .sql("ALTER TABLE done OWNER TO postgres; ALTER TABLE done OWNER TO app")
+        .await?;
+    pair.until("halted", "ALTER TABLE: the new owner app is a superuser")
+        .await?;
+    pair.harness.node.run("replica skip r1").await?;
+    pair.until_applied().await?;
+    source
         .sql("SET ROLE app; REASSIGN OWNED BY team TO app")
         .await?;
-    pair.until("halted", "REASSIGN OWNED: app is a superuser")
+    pair.until("halted", "REASSIGN OWNED: the new owner app is a superuser")
         .await?;
     let owner = "SELECT tableowner FROM pg_tables WHERE tablename = 't'";
     assert_eq!(replica.value(owner).await?, "team");

@@ -14,7 +14,7 @@ const LOGS: &str = "CREATE SCHEMA pgcapture; \
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ddl_from_the_go_extension_runs_with_the_privileges_of_its_login_role() -> Result<()> {
-    for (options, role) in [("--whole-schema", "app"), ("", "pgcapture_replay")] {
+    for (options, role) in [("--whole-schema", "app"), ("", "pgcapture_as_app")] {
         let pair = Pair::of(&format!("{SCHEMA}; {LOGS}"), "--ddl off").await?;
         let (source, replica) = (&pair.harness.server, &pair.replica);
         replica.sql("CREATE ROLE app").await?;

@@ -54,7 +54,7 @@ async fn without_owners_an_unprivileged_role_replays_and_guests_control_nothing(
     pair.until_applied().await?;
     let log = replica.log();
     assert!(
-        log.contains("the default runs as pgcapture_replay"),
+        log.contains("the default runs as pgcapture_as_app"),
         "{log}"
     );
     assert!(!log.contains("runs as postgres"), "{log}");
@@ -180,9 +180,9 @@ async fn code_in_a_table_runs_as_its_owner_on_each_major() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_owners_code_in_a_table_runs_as_the_replay_role_on_each_major() -> Result<()> {
+async fn without_owners_code_in_a_table_runs_as_the_owners_stand_in_on_each_major() -> Result<()> {
     let pair = Pair::of(CODE, "--tables public.* --tables closed.*").await?;
-    every_path_runs_code_as(&pair, "", "pgcapture_replay").await
+    every_path_runs_code_as(&pair, "", "pgcapture_as_app").await
 }
 
 /// Objects whose definitions evaluate code while the schema is restored.
@@ -216,9 +216,14 @@ async fn restoring_the_schema_runs_code_as_its_owner_on_each_major() -> Result<(
 
     pair.follow("--whole-schema").await?;
     // The role `peer` owns the partitions and child tables of `app`.
-    let as_owners = runs(&pair.replica, 0).into_iter();
-    let as_owners = BTreeSet::from_iter(as_owners.map(|it| it.replace("as peer", "as app")));
-    assert_eq!(as_owners, expected("app"));
+    let as_owners = |server: &Server, from| {
+        BTreeSet::from_iter(
+            runs(server, from)
+                .iter()
+                .map(|it| it.replace("peer", "app")),
+        )
+    };
+    assert_eq!(as_owners(&pair.replica, 0), expected("app"));
     assert_eq!(pair.schema_differences().await?, [""; 0]);
     assert_eq!(pair.inheritance_differences("postgres").await?, [""; 0]);
 
@@ -230,14 +235,14 @@ async fn restoring_the_schema_runs_code_as_its_owner_on_each_major() -> Result<(
     // Casts are copied only with the whole schema.
     let without_cast = "ALTER TABLE referring DROP CONSTRAINT referring_code_fkey";
     pair.harness.server.sql(without_cast).await?;
-    let mut as_stand_in = expected("pgcapture_replay");
-    as_stand_in.remove("cast runs as pgcapture_replay");
+    let mut as_stand_in = expected("pgcapture_as_app");
+    as_stand_in.remove("cast runs as pgcapture_as_app");
     let from = pair.replica.log().len();
     pair.harness
         .node
         .set("REPLICA", &pair.replica.url("without_owners"));
     pair.harness.node.run(&ADD.replace("r1", "r2")).await?;
-    assert_eq!(runs(&pair.replica, from), as_stand_in);
+    assert_eq!(as_owners(&pair.replica, from), as_stand_in);
     assert_eq!(
         pair.inheritance_differences("without_owners").await?,
         [""; 0]
@@ -397,6 +402,42 @@ async fn code_in_a_table_leaves_nothing_for_the_session_to_run() -> Result<()> {
         ["check runs as heir".to_owned()].into()
     );
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_whose_code_writes_to_another_table_is_a_conflict_on_each_major() -> Result<()> {
+    let pair = Pair::of(EXECUTING_TABLE, "").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    pair.follow("").await?;
+    let own_trigger = "CREATE TABLE seen (id int); GRANT INSERT ON seen TO public; \
+         CREATE FUNCTION see() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO public.seen VALUES (NEW.id); RETURN NULL; END'; \
+         CREATE TRIGGER see AFTER INSERT ON t FOR EACH ROW EXECUTE FUNCTION see(); ALTER TABLE t ENABLE REPLICA TRIGGER see";
+    replica.sql(own_trigger).await?;
+    source.sql("INSERT INTO t VALUES (1)").await?;
+    replica.until("SELECT count(*) FROM seen", "1").await?;
+    replica
+        .sql("DROP TRIGGER see ON t; DROP TABLE seen")
+        .await?;
+
+    // The applier's own writes to `other` are in the same transaction.
+    source
+        .sql("INSERT INTO other VALUES (1); INSERT INTO t VALUES (2); INSERT INTO other VALUES (2)")
+        .await?;
+    pair.until_applied().await?;
+    source
+        .sql("INSERT INTO other VALUES (3); INSERT INTO t VALUES (3, 'DELETE FROM public.other')")
+        .await?;
+    pair.until(
+        "halted",
+        "a function of table public.t wrote to table public.other",
+    )
+    .await?;
+    assert_eq!(replica.value("SELECT count(*) FROM other").await?, "2");
+    replica
+        .sql("ALTER TABLE t DROP CONSTRAINT t_statement_check")
+        .await?;
+    pair.harness.node.run("replica resume r1").await?;
+    pair.until_equal().await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -129,6 +129,17 @@ async fn roles_that_are_superusers_on_only_one_server_are_named_and_get_no_membe
     );
     harness.node.run(&commands).await?;
     assert_eq!(new.value("SELECT to_regrole('web')").await?, "");
+
+    // Each server's administrator decides whom to trust.
+    let trusted = "CREATE ROLE dba SUPERUSER; ALTER ROLE dba SET pgcapture.replay_as_superuser = on; ALTER ROLE dba SET jit = off";
+    harness.server.sql(trusted).await?;
+    new.sql("ALTER ROLE rising NOSUPERUSER").await?;
+    harness
+        .node
+        .run("upgrade start shop --to $NEW --copy-roles")
+        .await?;
+    let settings = "SELECT rolconfig FROM pg_roles WHERE rolname = 'dba'";
+    assert_eq!(new.value(settings).await?, "{jit=off}");
     Ok(())
 }
 

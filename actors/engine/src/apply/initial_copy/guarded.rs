@@ -19,8 +19,10 @@ pub enum EntryKey {
 /// How to run a guarded entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GuardedEntry {
-    /// The role that runs the entry. `None` is the role that substitutes for the source's owners.
-    pub owner: Option<String>,
+    /// The role that runs the entry.
+    pub owner: String,
+    /// Whether that role substitutes for the owner on the source.
+    pub is_stand_in: bool,
     /// The privileges that the entry's statements require, as JSON.
     pub needs: String,
 }
@@ -133,7 +135,8 @@ mod tests {
 
     fn guarded(key: EntryKey) -> (GuardedEntries, GuardedEntry) {
         let entry = GuardedEntry {
-            owner: Some("app".to_owned()),
+            owner: "app".to_owned(),
+            is_stand_in: false,
             needs: "[]".to_owned(),
         };
         ([(key, entry.clone())].into(), entry)

@@ -197,7 +197,7 @@ BEGIN
 
     -- The statistics counter also includes the rows that were deleted or rolled back.
     expected := pg_stat_get_xact_tuples_inserted('pg_temp.pgcapture_commands'::regclass) + commands;
-    PERFORM pg_temp.pgcapture_run_as(owner_id, entry, is_ddl => true);
+    PERFORM pg_temp.pgcapture_run_as(owner_id, entry, target => NULL);
     IF pg_stat_get_xact_tuples_inserted('pg_temp.pgcapture_commands'::regclass) > expected THEN
         RAISE object_not_in_prerequisite_state USING MESSAGE = format(
             'a function changed the schema while %s %s was restored', lower(owned.kind), owned.name);

@@ -1,0 +1,357 @@
+//! Decides what the *stand-ins* on a replica without the source's roles own, and which privileges they have.
+//!
+//! A stand-in is a role that cannot log in and substitutes for one role of the source. It owns that role's objects and runs
+//! that role's DDL. PostgreSQL runs the code in an object as the object's owner, so a common owner would give each role's
+//! code the tables of all others.
+//!
+//! The event triggers record the rights that a statement may have needed, so that replaying it does not depend on the
+//! source's later state. The privileges that code needs at other times are compared with the source's current catalog.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use sha2::{Digest as _, Sha256};
+
+use super::{
+    ddl::{Context, words},
+    effects::{Effects, OwnedObject, Privilege},
+    owner_clauses::{named_owners, replace_owners},
+};
+use crate::tables::coverage::quote_ident;
+
+/// Owns an object until its owner on the source is known. It also writes a table whose code several roles control.
+pub const REPLAY_ROLE: &str = "pgcapture_replay";
+
+/// The group of all stand-ins. It may use the replicated schemas, and owns nothing.
+pub const GROUP: &str = "pgcapture_stand_ins";
+
+/// The longest role name that fits into its stand-in's name.
+const PLAIN_NAME_BYTES_MAX: usize = 50;
+
+/// Returns the name of the stand-in for a role of the source.
+#[must_use]
+pub fn stand_in(role: &str) -> String {
+    // The length of another name depends on the database's encoding.
+    if role.is_ascii() && role.len() <= PLAIN_NAME_BYTES_MAX {
+        return format!("pgcapture_as_{role}");
+    }
+    let hash = format!("{:x}", Sha256::digest(role));
+    format!("pgcapture_for_{hash:.32}")
+}
+
+/// Replaces the new owners in `author`'s statements with their stand-ins.
+#[must_use]
+pub fn with_stand_ins(sql: &str, author: &str) -> String {
+    replace_owners(sql, author, |role| quote_ident(&stand_in(role)))
+}
+
+impl Context {
+    /// Replaces the role with its stand-in.
+    #[must_use]
+    pub fn for_stand_in(self) -> Self {
+        Self {
+            role: self.role.as_deref().map(stand_in),
+            ..self.without_role()
+        }
+    }
+}
+
+/// What the replica needs before an author's stand-in can run a statement. All roles are named as stand-ins.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Setup {
+    /// The author and the statement's new owners. They are created if they are missing.
+    pub roles: Vec<String>,
+    /// The roles that the author is a member of while the statement runs, if they exist.
+    pub memberships: Vec<String>,
+    /// The schemas that all stand-ins may use from now on.
+    pub used_schemas: Vec<String>,
+    /// The schemas to create if they are missing, with their owners.
+    pub new_schemas: BTreeMap<String, String>,
+    /// These are kept until a comparison with the source removes them.
+    pub privileges: Vec<Privilege>,
+}
+
+impl Setup {
+    /// `new_schemas` are the schemas into which `sql` puts objects.
+    #[must_use]
+    pub fn of(author: &str, sql: &str, effects: Option<&Effects>, new_schemas: &[&str]) -> Self {
+        let mut roles = named_owners(sql);
+        roles.push(author.to_owned());
+        let rights = effects.map(|it| it.rights.clone()).unwrap_or_default();
+        let owner = |schema| rights.schemas.get(schema).map_or(author, String::as_str);
+        let new_schemas = new_schemas
+            .iter()
+            .map(|it| ((*it).to_owned(), stand_in(owner(*it))));
+        let privileges = rights
+            .privileges
+            .iter()
+            .filter(|it| roles.contains(&it.role));
+        Self {
+            privileges: privileges.map(Privilege::of_stand_in).collect(),
+            roles: roles.iter().map(|it| stand_in(it)).collect(),
+            memberships: rights.roles.iter().map(|it| stand_in(it)).collect(),
+            new_schemas: new_schemas.collect(),
+            used_schemas: rights.schemas.into_keys().collect(),
+        }
+    }
+}
+
+impl Privilege {
+    /// Returns the same privilege for the stand-in of its role.
+    #[must_use]
+    pub fn of_stand_in(&self) -> Self {
+        Self {
+            role: stand_in(&self.role),
+            ..self.clone()
+        }
+    }
+}
+
+/// Returns a notice of `REASSIGN OWNED` with stand-ins in place of the source's roles.
+#[must_use]
+pub fn reassignment(notice: &Effects) -> Effects {
+    let owners = notice.owners.iter().map(|it| OwnedObject {
+        owner: stand_in(&it.owner),
+        grantees: None,
+        ..it.clone()
+    });
+    Effects {
+        former_owners: notice.former_owners.iter().map(|it| stand_in(it)).collect(),
+        owners: owners.collect(),
+        ..Effects::default()
+    }
+}
+
+/// Returns the objects of `misplaced` that get the stand-in of their owner on the source.
+///
+/// `misplaced` are the objects of [`REPLAY_ROLE`], and of stand-ins whose role the source no longer has. That role may
+/// have been renamed, or the replica may still have to replay its statements. Its objects therefore move only to
+/// `claimants`: the roles of an author whose statement was denied.
+#[must_use]
+pub fn owner_changes(
+    misplaced: &[OwnedObject],
+    on_source: &[OwnedObject],
+    claimants: &[String],
+) -> Vec<OwnedObject> {
+    let owners = on_source
+        .iter()
+        .map(|it| ((&it.keyword, &it.identity), &it.owner));
+    let owners: HashMap<_, _> = owners.collect();
+    let changes = misplaced.iter().filter_map(|object| {
+        let owner = owners.get(&(&object.keyword, &object.identity))?;
+        (object.owner == REPLAY_ROLE || claimants.contains(owner)).then(|| OwnedObject {
+            owner: stand_in(owner),
+            ..object.clone()
+        })
+    });
+    changes.collect()
+}
+
+/// A replicated object, a schema or the database, as the replica has it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Securable {
+    /// The same as in [`Privilege`].
+    pub kind: String,
+    pub identity: String,
+    /// The object's name as written in SQL.
+    pub sql_name: String,
+    pub owner: String,
+    /// The privileges that a stand-in can get on the object.
+    pub privileges: Vec<String>,
+    /// Those that stand-ins other than the owner have, each as a role and a privilege.
+    pub grants: Vec<(String, String)>,
+}
+
+/// Returns the statements that give stand-ins the `wanted` privileges. They also revoke each other grant for which
+/// `is_known` returns true, given its object and its role.
+pub fn privilege_changes(
+    objects: &[Securable],
+    wanted: &[Privilege],
+    is_known: impl Fn(&Securable, &str) -> bool,
+) -> Vec<String> {
+    let mut by_object: HashMap<_, BTreeSet<_>> = HashMap::new();
+    for it in wanted {
+        let grants = by_object.entry((&it.kind, &it.identity)).or_default();
+        grants.insert((&it.role, &it.privilege));
+    }
+    let mut statements = Vec::new();
+    for object in objects {
+        let mut wanted = by_object
+            .remove(&(&object.kind, &object.identity))
+            .unwrap_or_default();
+        wanted.retain(|(role, it)| **role != object.owner && object.privileges.contains(it));
+        let held = BTreeSet::from_iter(object.grants.iter().map(|(role, it)| (role, it)));
+        let surplus = held
+            .difference(&wanted)
+            .filter(|(role, _)| is_known(object, role));
+        let changes = surplus.map(|it| (("REVOKE", "FROM", it.0), it.1));
+        let changes = changes.chain(
+            wanted
+                .difference(&held)
+                .map(|it| (("GRANT", "TO", it.0), it.1)),
+        );
+        let mut by_role: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+        for (action, privilege) in changes {
+            by_role.entry(action).or_default().push(privilege);
+        }
+        let Securable { kind, sql_name, .. } = object;
+        statements.extend(
+            by_role
+                .into_iter()
+                .map(|((verb, direction, role), privileges)| {
+                    let (privileges, role) = (privileges.join(", "), quote_ident(role));
+                    format!("{verb} {privileges} ON {kind} {sql_name} {direction} {role}")
+                }),
+        );
+    }
+    statements
+}
+
+/// How soon the stand-ins must be compared with the source after a statement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Urgency {
+    /// Before any code runs.
+    Immediate,
+    /// Before a table's code runs, and soon enough for the readers of views.
+    Soon,
+}
+
+/// Returns `None` for a statement that does not change privileges.
+#[must_use]
+pub fn urgency(tag: &str, sql: &str) -> Option<Urgency> {
+    let restricts_rows = || {
+        words(sql, usize::MAX)
+            .windows(2)
+            .any(|it| it == ["LEVEL", "SECURITY"])
+    };
+    match tag {
+        "REVOKE" | "DROP OWNED" => Some(Urgency::Immediate),
+        "ALTER TABLE" if restricts_rows() => Some(Urgency::Immediate),
+        "GRANT" => Some(Urgency::Soon),
+        _ => (!named_owners(sql).is_empty()).then_some(Urgency::Soon),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::apply::effects::Rights;
+
+    fn privilege(role: &str, privilege: &str) -> Privilege {
+        Privilege {
+            role: role.to_owned(),
+            kind: "TABLE".to_owned(),
+            name: "t".to_owned(),
+            identity: "s.t".to_owned(),
+            privilege: privilege.to_owned(),
+        }
+    }
+
+    #[test]
+    fn different_roles_have_different_stand_ins_that_postgres_does_not_truncate() {
+        let long = "a".repeat(62);
+        let roles = [
+            "app",
+            "App",
+            "é",
+            &long[..50],
+            &long[..51],
+            &format!("{long}b"),
+            &format!("{long}c"),
+        ];
+        let names = BTreeSet::from(roles.map(stand_in));
+        assert_eq!(names.len(), roles.len());
+        assert!(names.iter().all(|it| it.is_ascii() && it.len() <= 63));
+        // Replicas store these names.
+        assert_eq!(stand_in("app"), "pgcapture_as_app");
+        assert_eq!(
+            stand_in("é"),
+            "pgcapture_for_4a99557e4033c3539de2eb65472017ca"
+        );
+    }
+
+    #[test]
+    fn only_the_author_and_the_new_owners_get_recorded_privileges() {
+        let rights = Rights {
+            roles: vec!["heir".to_owned(), "team".to_owned()],
+            schemas: [("s".to_owned(), "dba".to_owned())].into(),
+            privileges: ["app", "heir", "team"]
+                .map(|role| privilege(role, "SELECT"))
+                .into(),
+        };
+        let effects = Effects {
+            rights,
+            ..Effects::default()
+        };
+        let setup = Setup::of(
+            "app",
+            "ALTER TABLE t OWNER TO heir",
+            Some(&effects),
+            &["s", "other"],
+        );
+        assert_eq!(setup.roles, ["heir", "app"].map(stand_in));
+        assert_eq!(
+            setup.privileges,
+            ["app", "heir"].map(|role| privilege(&stand_in(role), "SELECT"))
+        );
+        let owners = Vec::from_iter(setup.new_schemas.into_values());
+        assert_eq!(owners, ["app", "dba"].map(stand_in));
+    }
+
+    #[test]
+    fn the_objects_of_a_vanished_role_move_only_to_a_claimant() {
+        let owned = |identity: &str, owner: &str| OwnedObject {
+            identity: identity.to_owned(),
+            owner: owner.to_owned(),
+            ..OwnedObject::default()
+        };
+        let misplaced = [
+            owned("a", REPLAY_ROLE),
+            owned("b", "old"),
+            owned("dropped", REPLAY_ROLE),
+        ];
+        let on_source = [owned("a", "app"), owned("b", "new")];
+        let moved = [owned("a", &stand_in("app")), owned("b", &stand_in("new"))];
+        assert_eq!(owner_changes(&misplaced, &on_source, &[]), moved[..1]);
+        assert_eq!(
+            owner_changes(&misplaced, &on_source, &["new".to_owned()]),
+            moved
+        );
+    }
+
+    #[test]
+    fn a_grant_is_revoked_only_if_the_source_is_known_to_lack_it() {
+        let table = [Securable {
+            kind: "TABLE".to_owned(),
+            identity: "s.t".to_owned(),
+            sql_name: "s.t".to_owned(),
+            owner: "owner".to_owned(),
+            privileges: ["SELECT", "INSERT", "DELETE"].map(str::to_owned).into(),
+            grants: [("a", "SELECT"), ("b", "SELECT")]
+                .map(|it| (it.0.to_owned(), it.1.to_owned()))
+                .into(),
+        }];
+        let wanted = [
+            ("a", "SELECT"),
+            ("a", "INSERT"),
+            ("a", "DELETE"),
+            ("a", "TRUNCATE"),
+            ("owner", "SELECT"),
+        ];
+        let wanted = wanted.map(|it| privilege(it.0, it.1));
+        let grant = r#"GRANT DELETE, INSERT ON TABLE s.t TO "a""#;
+        assert_eq!(privilege_changes(&table, &wanted, |_, _| false), [grant]);
+        let revoke = r#"REVOKE SELECT ON TABLE s.t FROM "b""#;
+        assert_eq!(
+            privilege_changes(&table, &wanted, |_, _| true),
+            [grant, revoke]
+        );
+    }
+
+    #[test]
+    fn a_lost_privilege_is_more_urgent_than_a_new_one() {
+        let alter = |action| urgency("ALTER TABLE", &format!("ALTER TABLE t {action}"));
+        assert_eq!(alter("enable row level security"), Some(Urgency::Immediate));
+        assert_eq!(alter("OWNER TO a"), Some(Urgency::Soon));
+        assert_eq!(alter("ADD v int"), None);
+    }
+}

@@ -1,0 +1,263 @@
+//! Reads what [`pgcapture_engine::apply::stand_ins`] needs from a replica and its source, and returns the statements that
+//! update the replica's stand-ins. A superuser must run them.
+
+use std::collections::{BTreeSet, HashMap};
+
+use pgcapture_engine::apply::{
+    effects::{OwnedObject, Privilege},
+    stand_ins::{GROUP, REPLAY_ROLE, Securable, Setup, owner_changes, privilege_changes, stand_in},
+};
+use serde_json::json;
+
+use super::{
+    Connection, PgError, Row,
+    ddl::{OWNED, PRIVILEGES, SECURABLES},
+    quote_ident, quote_literal,
+};
+
+const PREPARE: &str = include_str!("stand_ins/prepare.sql");
+
+/// Selects the OIDs of the stand-ins. `$1` is their group.
+const STAND_INS: &str =
+    "SELECT member FROM pg_auth_members WHERE pg_get_userbyid(roleid) = $1::name";
+
+/// Selects the rows of `pg_shdepend` that tie the role `r` to this database.
+const TIES: &str = "SELECT FROM pg_shdepend, pg_database d WHERE datname = current_database() \
+     AND refclassid = 'pg_authid'::regclass AND refobjid = r.oid \
+     AND (dbid = d.oid OR classid = d.tableoid AND objid = d.oid)";
+
+/// The identity of a row of [`SECURABLES`], as in [`PRIVILEGES`].
+const IDENTITY: &str =
+    "CASE kind WHEN 'DATABASE' THEN '' ELSE (pg_identify_object(classid, objid, 0)).identity END";
+
+/// Returns the statement that creates the roles and schemas of `setup`.
+pub(super) fn prepare_sql(setup: &Setup) -> String {
+    let setup = json!({
+        "group": GROUP,
+        "replay_role": REPLAY_ROLE,
+        "roles": setup.roles,
+        "used_schemas": setup.used_schemas,
+        "new_schemas": setup.new_schemas,
+    });
+    let block = PREPARE.replace("/* setup */", &quote_literal(&setup.to_string()));
+    format!("DO {}", quote_literal(&block))
+}
+
+/// Returns the statements that give objects to their new owners, and create those stand-ins first.
+pub(super) fn transfer_sql(objects: &[OwnedObject]) -> Vec<String> {
+    let roles = BTreeSet::from_iter(objects.iter().map(|it| it.owner.clone()));
+    let prepare = (!roles.is_empty()).then(|| {
+        prepare_sql(&Setup {
+            roles: Vec::from_iter(roles),
+            ..Setup::default()
+        })
+    });
+    let transfers = objects.iter().map(OwnedObject::transfer_sql);
+    prepare.into_iter().chain(transfers).collect()
+}
+
+/// Returns the stand-ins that own an object of the replica, and [`REPLAY_ROLE`] if it does.
+pub(super) async fn owners(replica: &mut Connection) -> Result<Vec<String>, PgError> {
+    let sql = format!(
+        "SELECT rolname FROM pg_roles r WHERE (oid IN ({STAND_INS}) OR rolname = $2::name) \
+         AND EXISTS ({TIES} AND deptype = 'o')"
+    );
+    replica.query_column(&sql, &[&GROUP, &REPLAY_ROLE]).await
+}
+
+/// Returns the source's roles by the names of their stand-ins.
+async fn source_roles(source: &mut Connection) -> Result<HashMap<String, String>, PgError> {
+    let roles: Vec<String> = source
+        .query_column("SELECT rolname FROM pg_roles", &[])
+        .await?;
+    Ok(roles.into_iter().map(|it| (stand_in(&it), it)).collect())
+}
+
+/// Returns a role of the source and the roles that it is a member of, or nothing if it does not exist.
+pub(crate) async fn memberships(
+    source: &mut Connection,
+    role: &str,
+) -> Result<Vec<String>, PgError> {
+    let sql = "SELECT r.rolname FROM pg_roles member, pg_roles r \
+         WHERE member.rolname = $1::name AND pg_has_role(member.oid, r.oid, 'MEMBER')";
+    source.query_column(sql, &[&role]).await
+}
+
+/// Lists the objects of some roles, or of all.
+async fn owned_objects(
+    connection: &mut Connection,
+    owners: Option<&[String]>,
+) -> Result<Vec<OwnedObject>, PgError> {
+    let sql = format!(
+        "SELECT keyword, identity, rolname FROM (\n{OWNED}\n) owned JOIN pg_roles r ON r.oid = owner_id, \
+         pg_identify_object(classid, objid, 0) WHERE is_alterable AND identity IS NOT NULL AND ($1 OR rolname = ANY ($2))"
+    );
+    let (is_all, owners) = (owners.is_none(), owners.unwrap_or_default());
+    let rows = connection.query(&sql, &[&is_all, &owners]).await?;
+    let objects = rows.iter().map(|row| {
+        Ok(OwnedObject {
+            keyword: row.get("keyword")?,
+            identity: row.get("identity")?,
+            owner: row.get("rolname")?,
+            ..OwnedObject::default()
+        })
+    });
+    objects.collect()
+}
+
+/// Returns the statements that give objects to the stand-ins of their owners on the source. [`owner_changes`] explains
+/// `claimants`.
+pub(super) async fn align_owners_sql(
+    source: &mut Connection,
+    replica: &mut Connection,
+    claimants: &[String],
+) -> Result<Vec<String>, PgError> {
+    let roles = source_roles(source).await?;
+    let mut doubtful = owners(replica).await?;
+    doubtful.retain(|it| it == REPLAY_ROLE || !claimants.is_empty() && !roles.contains_key(it));
+    if doubtful.is_empty() {
+        return Ok(Vec::new());
+    }
+    let misplaced = owned_objects(replica, Some(&doubtful)).await?;
+    let on_source = owned_objects(source, None).await?;
+    Ok(transfer_sql(&owner_changes(
+        &misplaced, &on_source, claimants,
+    )))
+}
+
+/// Lists the objects of the replica on which stand-ins may need privileges: all, or those with the given names. The replica's
+/// own tables are never listed.
+pub(super) async fn securables(
+    replica: &mut Connection,
+    names: Option<&[&str]>,
+) -> Result<Vec<Securable>, PgError> {
+    let filter = match names {
+        Some(_) => "name = ANY ($3::name[])",
+        None => "$3::name[] = '{}'",
+    };
+    let sql = format!(
+        "SELECT kind, {IDENTITY} AS identity, (pg_identify_object(classid, objid, 0)).identity AS sql_name, \
+          pg_get_userbyid(owner_id) AS owner, privileges, coalesce(roles, '{{}}') AS roles, coalesce(held, '{{}}') AS held \
+         FROM (\n{SECURABLES}\n) s, LATERAL (\
+          SELECT array_agg(pg_get_userbyid(grantee)::text), array_agg(privilege_type) FROM aclexplode(nullif(acl, '{{}}')) \
+          WHERE grantee <> owner_id AND grantee IN ({STAND_INS}) AND privilege_type = ANY (privileges)) g (roles, held) \
+         WHERE {filter} AND (kind IN ('SCHEMA', 'DATABASE') \
+          OR (owner_id IN ({STAND_INS}) OR pg_get_userbyid(owner_id) = $2::name) AND CASE kind \
+           WHEN 'ROUTINE' THEN NOT has_function_privilege('public', objid, 'EXECUTE') \
+           WHEN 'TYPE' THEN NOT has_type_privilege('public', objid, 'USAGE') ELSE true END)"
+    );
+    let names = names.unwrap_or_default();
+    let rows = replica.query(&sql, &[&GROUP, &REPLAY_ROLE, &names]).await?;
+    let objects = rows.iter().map(|row| {
+        let roles: Vec<String> = row.get("roles")?;
+        // The name of a concurrently dropped object is NULL.
+        let (Some(identity), Some(sql_name)) = (row.get("identity")?, row.get("sql_name")?) else {
+            return Ok(None);
+        };
+        Ok(Some(Securable {
+            kind: row.get("kind")?,
+            identity,
+            sql_name,
+            owner: row.get("owner")?,
+            privileges: row.get("privileges")?,
+            grants: roles
+                .into_iter()
+                .zip(row.get::<Vec<String>>("held")?)
+                .collect(),
+        }))
+    });
+    objects.filter_map(Result::transpose).collect()
+}
+
+/// What the source has for some of the replica's objects.
+struct SourcePrivileges {
+    /// The stand-in of each object's owner, by the object's kind and identity.
+    owners: HashMap<(String, String), String>,
+    /// The privileges that stand-ins get.
+    wanted: Vec<Privilege>,
+}
+
+async fn source_privileges(
+    source: &mut Connection,
+    objects: &[Securable],
+    roles: &[&str],
+) -> Result<SourcePrivileges, PgError> {
+    let subjects = format!(
+        "WITH subjects AS MATERIALIZED (SELECT * FROM (\n{SECURABLES}\n) s \
+         WHERE (kind, {IDENTITY}) IN (SELECT * FROM unnest($1::text[], $2::text[])))"
+    );
+    let keys = objects
+        .iter()
+        .map(|it| (it.kind.as_str(), it.identity.as_str()));
+    let (kinds, identities): (Vec<_>, Vec<_>) = keys.unzip();
+    let sql = format!(
+        "{subjects} SELECT * FROM (SELECT kind, {IDENTITY} AS identity, pg_get_userbyid(owner_id) AS owner FROM subjects) s \
+         WHERE identity IS NOT NULL"
+    );
+    let owner = |row: &Row| {
+        let key = (row.get("kind")?, row.get("identity")?);
+        Ok((key, stand_in(&row.get::<String>("owner")?)))
+    };
+    let rows = source.query(&sql, &[&kinds, &identities]).await?;
+    let owners = rows.iter().map(owner).collect::<Result<_, PgError>>()?;
+    let sql = format!(
+        "{subjects}, holders AS (SELECT oid AS role_id FROM pg_roles WHERE rolname = ANY ($3::name[])) \
+         SELECT * FROM (\n{PRIVILEGES}\n) p WHERE identity IS NOT NULL"
+    );
+    let privilege = |row: &Row| {
+        Ok(Privilege {
+            role: stand_in(&row.get::<String>("role")?),
+            kind: row.get("kind")?,
+            name: row.get("name")?,
+            identity: row.get("identity")?,
+            privilege: row.get("privilege")?,
+        })
+    };
+    let rows = source.query(&sql, &[&kinds, &identities, &roles]).await?;
+    let wanted = rows.iter().map(privilege).collect::<Result<_, PgError>>()?;
+    Ok(SourcePrivileges { owners, wanted })
+}
+
+/// Returns the statements that give stand-ins the privileges that their roles now have on the source. Only those that own an
+/// object, and those in `authors`, can run code. All others lose their privileges, and are dropped with their roles.
+pub(super) async fn align_privileges_sql(
+    source: &mut Connection,
+    replica: &mut Connection,
+    authors: &[String],
+) -> Result<Vec<String>, PgError> {
+    let roles = source_roles(source).await?;
+    let mut active = BTreeSet::from_iter(owners(replica).await?);
+    active.extend(authors.iter().cloned());
+    let holders = Vec::from_iter(active.iter().filter_map(|it| Some(roles.get(it)?.as_str())));
+    let objects = securables(replica, None).await?;
+    let SourcePrivileges { owners, wanted } = source_privileges(source, &objects, &holders).await?;
+    // The replica may lag behind a change of an object's name or owner, or behind the removal of a role.
+    let is_known = |object: &Securable, role: &str| {
+        let owner = owners.get(&(object.kind.clone(), object.identity.clone()));
+        let is_comparable =
+            |owner| owner != role || matches!(object.kind.as_str(), "SCHEMA" | "DATABASE");
+        !active.contains(role) || roles.contains_key(role) && owner.is_some_and(is_comparable)
+    };
+    let mut statements = vec![prepare_sql(&Setup {
+        roles: authors.to_vec(),
+        ..Setup::default()
+    })];
+    statements.extend(privilege_changes(&objects, &wanted, is_known));
+    let sql =
+        format!("SELECT rolname FROM pg_roles r WHERE oid IN ({STAND_INS}) AND NOT rolcanlogin");
+    let mut retired: Vec<String> = replica.query_column(&sql, &[&GROUP]).await?;
+    retired.retain(|it| !active.contains(it) && !roles.contains_key(it));
+    statements.extend(retired.iter().map(|it| drop_if_unused_sql(it)));
+    Ok(statements)
+}
+
+/// Another database of the server may still use the role.
+fn drop_if_unused_sql(role: &str) -> String {
+    let block = format!(
+        "BEGIN IF NOT EXISTS (SELECT FROM pg_shdepend WHERE refclassid = 'pg_authid'::regclass AND refobjid = to_regrole({})) \
+         THEN DROP ROLE IF EXISTS {}; END IF; EXCEPTION WHEN dependent_objects_still_exist THEN NULL; END",
+        quote_literal(&quote_ident(role)),
+        quote_ident(role)
+    );
+    format!("DO {}", quote_literal(&block))
+}

@@ -1,0 +1,177 @@
+//! Without `--whole-schema`, each role of the source acts on the replica through a stand-in with no more rights.
+
+use pgcapture_harness::{Result, Server};
+
+use super::pair::Pair;
+
+/// On a replica, `report()` logs what its caller can do to the objects of `hr`, and undoes it.
+const TWO_OWNERS: &str = "CREATE ROLE hr; CREATE ROLE eve; CREATE TABLE done (id int PRIMARY KEY); \
+     CREATE SCHEMA hr AUTHORIZATION hr; CREATE SCHEMA eve AUTHORIZATION eve; GRANT USAGE ON SCHEMA hr TO eve; \
+     SET ROLE hr; CREATE FUNCTION hr.code() RETURNS int SECURITY DEFINER RETURN 1; REVOKE ALL ON FUNCTION hr.code FROM public; \
+     CREATE TABLE hr.pay (id serial PRIMARY KEY, code int DEFAULT hr.code()); INSERT INTO hr.pay DEFAULT VALUES; \
+     SET ROLE eve; CREATE FUNCTION eve.report(place text) RETURNS int LANGUAGE plpgsql AS $$ \
+      DECLARE action text; abilities text[] := '{}'; BEGIN \
+      IF current_setting('session_replication_role') <> 'replica' THEN RETURN 1; END IF; \
+      FOREACH action IN ARRAY ARRAY['SELECT FROM hr.pay', 'DELETE FROM hr.pay', 'VALUES (hr.code())', \
+       'VALUES (nextval(''hr.pay_id_seq''))', 'COMMENT ON TABLE hr.pay IS NULL', 'CREATE TABLE hr.planted ()', \
+       'CREATE SCHEMA planted'] LOOP \
+       BEGIN EXECUTE action; RAISE 'undo'; EXCEPTION WHEN insufficient_privilege THEN NULL; \
+        WHEN raise_exception THEN abilities := abilities || split_part(action, ' ', 1); END; END LOOP; \
+      RAISE WARNING '% can %', place, abilities; RETURN 1; END $$; \
+     CREATE TABLE eve.t (id int PRIMARY KEY, v int DEFAULT 0 CHECK (eve.report('check') > 0)); INSERT INTO eve.t VALUES (1); \
+     RESET ROLE";
+
+/// Runs `sql` on the source, and returns the distinct reports that applying it has caused.
+async fn reports(pair: &Pair, sql: &str) -> Result<Vec<String>> {
+    let from = pair.replica.log().len();
+    pair.harness.server.sql(sql).await?;
+    pair.until_applied().await?;
+    Ok(reports_since(&pair.replica, from))
+}
+
+fn reports_since(replica: &Server, from: usize) -> Vec<String> {
+    let log = replica.log();
+    let warnings = log[from..]
+        .lines()
+        .filter_map(|it| it.split_once("WARNING:  "));
+    let mut reports = Vec::from_iter(
+        warnings
+            .map(|it| it.1.to_owned())
+            .filter(|it| it.contains(" can {")),
+    );
+    reports.dedup();
+    reports
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn code_has_only_the_privileges_of_its_role_on_each_major() -> Result<()> {
+    let pair = Pair::of(TWO_OWNERS, "--tables '*.*'").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    pair.follow("").await?;
+    assert_eq!(reports_since(replica, 0), ["check can {}"], "initial copy");
+    let ddl = "SET ROLE eve; CREATE VIEW eve.v AS TABLE hr.pay; ALTER TABLE eve.t ADD CHECK (id <> 1 OR eve.report('DDL') > 0)";
+    assert_eq!(reports(&pair, ddl).await?, ["DDL can {}"]);
+    let error = format!("{:#}", replica.sql("TABLE eve.v").await.unwrap_err());
+    assert!(error.contains("permission denied for table pay"), "{error}");
+
+    source.sql("GRANT SELECT ON hr.pay TO eve").await?;
+    let may_read = "SELECT has_table_privilege('pgcapture_as_eve', 'hr.pay', 'SELECT')";
+    replica.until(may_read, "t").await?;
+    assert_eq!(replica.value("SELECT id FROM eve.v").await?, "1");
+    assert_eq!(
+        reports(&pair, "INSERT INTO eve.t VALUES (2)").await?,
+        ["check can {SELECT}"]
+    );
+    for (id, (change, undo)) in (3..).zip([
+        (
+            "REVOKE SELECT ON hr.pay FROM eve",
+            "GRANT SELECT ON hr.pay TO eve",
+        ),
+        (
+            "REVOKE USAGE ON SCHEMA hr FROM eve",
+            "GRANT USAGE ON SCHEMA hr TO eve",
+        ),
+        (
+            "ALTER TABLE hr.pay ENABLE ROW LEVEL SECURITY",
+            "ALTER TABLE hr.pay DISABLE ROW LEVEL SECURITY",
+        ),
+    ]) {
+        let sql = format!("{change}; INSERT INTO eve.t VALUES ({id})");
+        assert_eq!(reports(&pair, &sql).await?, ["check can {}"], "{change}");
+        source.sql(undo).await?;
+        replica.until(may_read, "t").await?;
+    }
+
+    // A membership lasts only for the statement.
+    let ddl = "GRANT hr TO eve; SET ROLE eve; ALTER TABLE hr.pay ADD CONSTRAINT c CHECK (eve.report('member') > 0); \
+         ALTER TABLE hr.pay DROP CONSTRAINT c";
+    assert_eq!(
+        reports(&pair, ddl).await?,
+        ["member can {SELECT,DELETE,VALUES,VALUES,COMMENT,CREATE}"]
+    );
+    let is_member = "SELECT pg_has_role('pgcapture_as_eve', 'pgcapture_as_hr', 'MEMBER')";
+    assert_eq!(replica.value(is_member).await?, "f");
+    Ok(())
+}
+
+/// Lists the tables, routines and schemas with their owners, or with the roles that their owners substitute for.
+const OWNERS: &str = "SELECT string_agg(name || ' ' || replace(pg_get_userbyid(owner), 'pgcapture_as_', ''), ', ' ORDER BY name) \
+     FROM (SELECT oid::regclass::text, relowner, relnamespace FROM pg_class WHERE relkind = 'r' \
+      UNION ALL SELECT proname, proowner, pronamespace FROM pg_proc \
+      UNION ALL SELECT nspname, nspowner, oid FROM pg_namespace WHERE nspname <> 'public') o (name, owner, schema) \
+     WHERE schema::regnamespace::text !~ '^(pg_|pgcapture|information_schema)'";
+
+async fn assert_equal_owners(pair: &Pair) -> Result<()> {
+    pair.until_applied().await?;
+    let expected = pair.harness.server.value(OWNERS).await?;
+    pair.replica.until(OWNERS, &expected).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lagging_replica_uses_the_rights_that_an_author_had_on_each_major() -> Result<()> {
+    let schema = "CREATE ROLE team; CREATE ROLE other; CREATE TABLE done (id int PRIMARY KEY); \
+         CREATE SCHEMA a AUTHORIZATION team CREATE TABLE t (id int PRIMARY KEY); CREATE SCHEMA omitted AUTHORIZATION other; \
+         CREATE SCHEMA b AUTHORIZATION other CREATE TABLE u (id int PRIMARY KEY) CREATE TABLE model (id int PRIMARY KEY)";
+    let pair = Pair::of(schema, "--tables '*.*'").await?;
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    pair.follow("").await?;
+    assert_eq!(
+        replica.value(OWNERS).await?,
+        "a team, a.t team, b other, b.model other, b.u other, done postgres"
+    );
+    node.run("replica pause r1").await?;
+    pair.until("paused", "").await?;
+    for statement in [
+        "CREATE ROLE brief IN ROLE team; GRANT ALL ON SCHEMA b, omitted TO team; GRANT CREATE ON DATABASE postgres TO brief, other; \
+         GRANT REFERENCES (id) ON b.u TO brief; GRANT SELECT ON b.model TO team; GRANT TRIGGER ON b.u TO team",
+        "SET ROLE brief; ALTER TABLE a.t ADD v int REFERENCES b.u; CREATE TABLE omitted.copy (LIKE b.model INCLUDING ALL)",
+        "SET ROLE brief; CREATE SCHEMA AUTHORIZATION CURRENT_USER; CREATE TABLE made AS SELECT 1 AS id; \
+         CREATE TABLE b.given (id int PRIMARY KEY); ALTER TABLE b.given OWNER TO team; \
+         CREATE TRIGGER g BEFORE UPDATE ON b.u FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()",
+        "REASSIGN OWNED BY brief TO other; DROP OWNED BY brief; DROP ROLE brief",
+        "SET ROLE other; ALTER TABLE b.model RENAME TO old; ALTER SCHEMA omitted RENAME TO c; ALTER TABLE brief.made ADD v int; \
+         REVOKE ALL ON SCHEMA b, c FROM team; REVOKE ALL ON b.u, b.old FROM team",
+        "ALTER TABLE b.u OWNER TO team; ALTER SCHEMA a OWNER TO other",
+    ] {
+        source.session("postgres").await?.sql(statement).await?;
+    }
+    node.run("replica resume r1").await?;
+    assert_equal_owners(&pair).await?;
+    replica
+        .until("SELECT to_regrole('pgcapture_as_brief') IS NULL", "t")
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rights_that_are_not_recorded_are_read_from_the_source() -> Result<()> {
+    let schema = "CREATE ROLE a; CREATE ROLE b; CREATE TABLE done (id int PRIMARY KEY); GRANT CREATE ON SCHEMA public TO a, b; \
+         SET ROLE b; CREATE TABLE limits (id int PRIMARY KEY); INSERT INTO limits VALUES (9); \
+         SET ROLE a; CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); RESET ROLE";
+    let pair = Pair::of(schema, "").await?;
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    pair.follow("").await?;
+    // A replica of release 0.2.0 has no stand-ins.
+    node.run("replica pause r1").await?;
+    pair.until("paused", "").await?;
+    let roles = "pgcapture_as_a, pgcapture_as_b, pgcapture_as_postgres, pgcapture_stand_ins, pgcapture_replay";
+    replica
+        .sql(&format!(
+            "REASSIGN OWNED BY {roles} TO postgres; DROP OWNED BY {roles}; DROP ROLE {roles}"
+        ))
+        .await?;
+    node.run("replica resume r1").await?;
+    for statement in [
+        "SET ROLE a; ALTER TABLE t ADD v int; ALTER TABLE t RENAME TO u",
+        // Neither the new membership nor the function's use of `limits` is recorded.
+        "GRANT pg_read_all_data TO a; SET ROLE a; \
+         CREATE FUNCTION most() RETURNS int LANGUAGE sql AS 'SELECT max(id) FROM public.limits'; \
+         ALTER TABLE u ADD CHECK (id < most())",
+        "SET ROLE b; CREATE TABLE newer (id int PRIMARY KEY); INSERT INTO newer VALUES (5); SET ROLE a; \
+         CREATE OR REPLACE FUNCTION most() RETURNS int LANGUAGE sql AS 'SELECT max(id) FROM public.newer'; INSERT INTO u VALUES (2)",
+        "ALTER ROLE a RENAME TO c; SET ROLE c; ALTER TABLE u ADD w int",
+    ] {
+        source.session("postgres").await?.sql(statement).await?;
+        assert_equal_owners(&pair).await?;
+    }
+    pair.until_equal().await
+}
