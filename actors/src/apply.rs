@@ -23,6 +23,8 @@ mod stale;
 
 mod promotions;
 
+mod statement;
+
 mod replay;
 
 mod schema;

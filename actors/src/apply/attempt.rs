@@ -42,6 +42,7 @@ use tracing::{info, warn};
 use super::{
     ApplyError, ApplyOptions, ApplyState, ApplyStatus,
     schema::Schema,
+    stand_ins::StandIns,
     truncate::apply_truncate,
     writer::{Abort, Writer},
 };
@@ -167,6 +168,9 @@ impl Attempt<'_> {
                 session.classify_hooks(&of_source).await?;
             }
             self.writer.has_stale = session.has_stale().await?;
+        }
+        if !self.writer.options.has_owners && self.writer.session.can_use_stand_ins().await? {
+            self.writer.stand_ins = Some(StandIns::new(self.writer.options));
         }
         self.writer.skips = skips;
         self.writer.session.load_hooks().await?;

@@ -9,15 +9,18 @@ use pgcapture_engine::{
     apply::{
         conflict::ConflictKind,
         database_name::without_database,
-        ddl::{Context, fills_view, switches_all_triggers, with_login, without_data},
-        effects::{DroppedObject, Effects, Object},
-        fallback::{Fallback, FallbackContext, is_transient, is_undefined, needs_type_owner},
+        ddl::{Context, fills_view, with_login, without_data},
+        effects::{DroppedObject, Effects},
+        fallback::{
+            Fallback, FallbackContext, is_transient, is_undefined, needs_type_owner,
+            updated_extension,
+        },
         grants::{changes_only_privileges, without_grants},
         owner_clauses::named_owners,
-        partial_schema::{Adapted, is_dispensable, may_omit, sets_schema_owner, target_schemas},
+        partial_schema::{is_dispensable, may_omit, sets_schema_owner, target_schemas},
         renames::Rename,
         role_clause::only_sets_role,
-        stand_ins::{Setup, Urgency, reassignment, urgency, with_stand_ins},
+        stand_ins::{Setup, Urgency, altered_tables, reassignment, urgency, with_stand_ins},
     },
     checkpoint::Checkpoint,
     dump::TableName,
@@ -27,6 +30,7 @@ use tracing::{debug, info, warn};
 
 use super::{
     row_by_row::{RELEASE_SAVEPOINT, SAVEPOINT, redacted},
+    statement::{Attempt, Statement, drop_by_name, first_attempt},
     writer::{Abort, Writer},
 };
 use crate::postgres::{
@@ -37,54 +41,6 @@ use crate::postgres::{
 
 /// Maximum number of objects or facts listed in a conflict.
 const LISTED_MAX: usize = 5;
-
-/// A statement recorded by the source's event triggers.
-pub(super) struct Statement<'a> {
-    pub(super) at: Checkpoint,
-    pub(super) tag: &'a str,
-    pub(super) sql: &'a str,
-    pub(super) context: &'a Context,
-    /// `None` if the statement was recorded by the event triggers of an earlier release.
-    pub(super) effects: Option<&'a Effects>,
-    /// Objects that the source transaction has dropped so far, each as the parts of its name.
-    pub(super) dropped: &'a [Vec<String>],
-    /// Explicit `DROP` statements for the objects that this statement dropped.
-    pub(super) drops: Option<&'a str>,
-}
-
-impl Statement<'_> {
-    fn database(&self) -> &str {
-        self.effects.map_or("", |it| &it.database)
-    }
-
-    fn relations(&self) -> Vec<TableName> {
-        let objects = self.effects.iter().flat_map(|it| &it.objects);
-        objects.filter_map(Object::relation).collect()
-    }
-}
-
-/// Parameters of one attempt to run a statement.
-#[derive(Clone, Debug, Default)]
-struct Attempt {
-    sql: String,
-    context: Context,
-    /// Set if the source's roles have stand-ins on the replica.
-    setup: Option<Setup>,
-    /// The names to check before the statement runs; see [`Effects::shadowing`].
-    shadowing: Option<String>,
-    /// The objects that must exist afterwards; see [`Effects::uses`].
-    uses: Option<serde_json::Value>,
-    /// For a statement on all triggers of a table: the facts that the source has recorded.
-    trigger_facts: Option<Vec<String>>,
-    /// Whether to empty the stale tables before the statement runs.
-    empties_stale: bool,
-    /// Tables to mark as stale before the statement runs.
-    marks_stale: Vec<TableName>,
-    /// Whether to run the statement outside the context that its code could not leave.
-    is_unrestricted: bool,
-    /// The type that the author owns while the statement runs.
-    lent_type: Option<Object>,
-}
 
 fn listed(items: impl ExactSizeIterator<Item = String>) -> String {
     let more = items.len().saturating_sub(LISTED_MAX);
@@ -129,9 +85,7 @@ impl Writer<'_> {
         }
         let mut undone = Vec::new();
         let rows = self.replay_with_fallbacks(statement, &mut undone).await?;
-        if let Some(stand_ins) = &mut self.stand_ins {
-            stand_ins.after_ddl(urgency(tag, sql));
-        }
+        self.note_for_stand_ins(urgency(tag, sql));
         if fills_view(tag, sql) && self.options.upstream.is_some() {
             self.flush_and_wait().await?;
             for view in statement.relations() {
@@ -189,7 +143,14 @@ impl Writer<'_> {
         statement: &Statement<'s>,
     ) -> Result<(Attempt, FallbackContext<'s>), Abort> {
         let tag = statement.tag;
+        let updates_trusted_extension = match updated_extension(tag, statement.sql) {
+            Some(name) if self.stand_ins.is_some() => {
+                self.session.is_trusted_extension(&name).await?
+            }
+            _ => false,
+        };
         let circumstances = FallbackContext {
+            updates_trusted_extension,
             is_by_superuser: statement.effects.is_some_and(|it| it.superuser)
                 // Earlier releases do not record this flag. An extension script is not code of the
                 // statement's author.
@@ -207,8 +168,7 @@ impl Writer<'_> {
             .as_mut()
             .filter(|_| !changes_only_privileges(tag))
         {
-            Box::pin(stand_ins.transfer_ownership(&mut self.session, statement.relations()))
-                .await?;
+            Box::pin(stand_ins.before_ddl(&mut self.session, tag, statement.effects)).await?;
             self.refresh_stand_ins().await?;
         }
         // A schema that seems to be missing may exist under a new name.
@@ -319,7 +279,15 @@ impl Writer<'_> {
             }
             circumstances.is_unneeded |= lacks_objects && undone.len() == rename_count;
             let Some(fallback) = circumstances.fallback(&error.sqlstate, &tried) else {
-                let what = format!("{tag}: {}", redacted(&error));
+                let stand_in = attempt
+                    .context
+                    .role
+                    .as_ref()
+                    .filter(|_| tried.contains(&Fallback::AskSourceForRights));
+                let role = stand_in
+                    .map(|it| format!(" as the stand-in role {it}"))
+                    .unwrap_or_default();
+                let what = format!("{tag}{role}: {}", redacted(&error));
                 self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
                     .await?;
                 return Ok(Vec::new());
@@ -368,7 +336,10 @@ impl Writer<'_> {
             }
             Some(Fallback::AskSourceForRights) => {
                 if let (Some(author), Some(setup)) = (&statement.context.role, &mut attempt.setup) {
-                    self.ask_source_for_rights(author, &statement.relations(), setup)
+                    let tables = statement
+                        .effects
+                        .map(|it| altered_tables(statement.tag, it));
+                    self.ask_source_for_rights(author, tables.as_deref(), setup)
                         .await?;
                 }
             }
@@ -378,10 +349,14 @@ impl Writer<'_> {
             }
             Some(Fallback::Unrestricted) => attempt.is_unrestricted = true,
             Some(Fallback::AsSuperuser) => {
-                attempt.context.role = None;
-                let may_create = !statement.tag.starts_with("DROP ");
-                if let Some(stand_ins) = self.stand_ins.as_mut().filter(|_| may_create) {
-                    stand_ins.schedule_transfer();
+                attempt.heir = attempt.context.role.take();
+                if let Some(setup) = attempt
+                    .setup
+                    .as_mut()
+                    .filter(|_| !self.session.is_superuser())
+                {
+                    setup.admit_new_owners();
+                    self.note_for_stand_ins(Some(Urgency::Immediate));
                 }
             }
             Some(Fallback::DropByName) => *attempt = drop_by_name(statement),
@@ -390,20 +365,6 @@ impl Writer<'_> {
                 tried.retain(|it| *it != Fallback::WithoutDatabase);
             }
             Some(Fallback::Skip) | None => {}
-        }
-        Ok(())
-    }
-
-    async fn ask_source_for_rights(
-        &mut self,
-        author: &str,
-        relations: &[TableName],
-        setup: &mut Setup,
-    ) -> Result<(), PgError> {
-        if let Some(stand_ins) = &mut self.stand_ins {
-            Box::pin(stand_ins.ask_source_for_rights(&mut self.session, author, relations, setup))
-                .await?;
-            self.forget_tables();
         }
         Ok(())
     }
@@ -457,7 +418,7 @@ impl Writer<'_> {
             true => without_grants(sql, author.is_none()),
             false => sql.to_owned(),
         };
-        let can_change_role = self.options.has_owners || self.session.is_superuser();
+        let can_change_role = self.options.has_owners || self.stand_ins.is_some();
         let result = match author.filter(|_| can_change_role) {
             Some(author) => {
                 let attempt = self.message_attempt(sql, author, is_partial).await?;
@@ -473,9 +434,7 @@ impl Writer<'_> {
             Ok(replayed) => {
                 self.release_savepoint().await?;
                 // A message can contain any statement.
-                if let Some(stand_ins) = &mut self.stand_ins {
-                    stand_ins.after_ddl(Some(Urgency::Soon));
-                }
+                self.note_for_stand_ins(Some(Urgency::Soon));
                 Ok(replayed.rows)
             }
             Err(error) => {
@@ -506,8 +465,12 @@ impl Writer<'_> {
                 ..Attempt::default()
             });
         }
+        if let Some(stand_ins) = &mut self.stand_ins {
+            Box::pin(stand_ins.before_ddl(&mut self.session, "", None)).await?;
+        }
         let mut setup = Setup::of(&author, &sql, None, &[]);
-        self.ask_source_for_rights(&author, &[], &mut setup).await?;
+        self.ask_source_for_rights(&author, None, &mut setup)
+            .await?;
         Ok(Attempt {
             sql: with_stand_ins(&sql, &author),
             context: context.for_stand_in(),
@@ -540,9 +503,7 @@ impl Writer<'_> {
         {
             return Ok(());
         }
-        if let Some(stand_ins) = &mut self.stand_ins {
-            stand_ins.after_ddl(Some(Urgency::Soon));
-        }
+        self.note_for_stand_ins(Some(Urgency::Immediate));
         self.savepoint().await?;
         let result = match self.options.has_owners {
             true => self.session.reassign(effects).await,
@@ -631,22 +592,7 @@ impl Writer<'_> {
         if let (Some(object), Some(author)) = (&attempt.lent_type, &attempt.context.role) {
             lent = self.session.lend_type(object, author).await?;
         }
-        let mut lent_roles = None;
-        if let Some(setup) = &attempt.setup {
-            self.session.prepare_stand_ins(setup).await?;
-            if let Some(member) = &attempt.context.role {
-                lent_roles = self.session.lend_roles(&setup.memberships, member).await?;
-            }
-        }
-        let result = self.session.run_ddl_in(
-            &attempt.sql,
-            Some(&attempt.context),
-            attempt.is_unrestricted,
-        );
-        let mut result = result.await;
-        if let Some(lent) = lent_roles.filter(|_| result.is_ok()) {
-            self.session.return_roles(&lent).await?;
-        }
+        let mut result = Box::pin(self.run_attempt(attempt)).await?;
         if let Some((oid, owner)) = lent.filter(|_| result.is_ok()) {
             self.session.set_type_owner(oid, &owner).await?;
         }
@@ -657,6 +603,37 @@ impl Writer<'_> {
             result = self.session.check_used(uses).await.and(result);
         }
         self.undo_if_rejected(result).await
+    }
+
+    /// Runs a statement with its stand-in's rights, if it has one. The inner result is the statement's.
+    async fn run_attempt(
+        &mut self,
+        attempt: &Attempt,
+    ) -> Result<Result<ReplayEffects, PgError>, PgError> {
+        let (session, mut loan, mut own_objects) = (&mut self.session, None, Vec::new());
+        if let Some(setup) = &attempt.setup {
+            session.prepare_stand_ins(setup).await?;
+            if let Some(member) = &attempt.context.role {
+                loan = Some(session.lend_rights(setup, member).await?);
+            }
+        }
+        if attempt.heir.is_some() {
+            own_objects = session.own_objects().await?;
+        }
+        let result = session
+            .run_ddl_in(
+                &attempt.sql,
+                Some(&attempt.context),
+                attempt.is_unrestricted,
+            )
+            .await;
+        if let Some(loan) = loan.filter(|_| result.is_ok()) {
+            session.end_loan(loan).await?;
+        }
+        if let Some(heir) = attempt.heir.as_ref().filter(|_| result.is_ok()) {
+            session.give_new_objects(&own_objects, heir).await?;
+        }
+        Ok(result)
     }
 
     /// Compares the outcome of a statement with the source's outcome, then keeps the statement or
@@ -709,65 +686,5 @@ impl Writer<'_> {
                 .await?;
         }
         Ok(rows)
-    }
-}
-
-/// `schemas` are created first if the replica lacks them.
-fn first_attempt(
-    statement: &Statement<'_>,
-    circumstances: &FallbackContext<'_>,
-    schemas: &[&str],
-) -> Attempt {
-    // The role named in the statement does not own the replica's objects.
-    if statement.tag == "DROP OWNED" && !circumstances.has_owners {
-        return drop_by_name(statement);
-    }
-    let (mut sql, mut context) = (statement.sql.to_owned(), statement.context.clone());
-    let exact = statement.effects.and_then(|it| it.exact.as_ref());
-    // An exact grant names objects that only a replica with the whole schema has.
-    let has_objects = matches!(statement.tag, "ALTER TABLE" | "CREATE INDEX")
-        || circumstances.has_owners && circumstances.can_copy;
-    if let Some(exact) = exact.filter(|_| has_objects) {
-        sql.clone_from(exact);
-    }
-    if let Some(effects) = statement.effects {
-        sql = with_login(&sql, &effects.login);
-    }
-    let mut setup = None;
-    if !circumstances.has_owners {
-        let adapted = Adapted::of(&sql, context, statement.effects, circumstances, schemas);
-        Adapted {
-            sql,
-            context,
-            setup,
-        } = adapted;
-    }
-    if let Some(effects) = statement.effects {
-        if let Some(preparations) = &effects.preparations {
-            sql = format!("{preparations};\n{sql}");
-        }
-        sql.extend(effects.corrections.iter().map(|it| format!("\n; {it}")));
-    }
-    let objects = statement.effects.iter().flat_map(|it| &it.objects);
-    let facts = objects.flat_map(|it| &it.facts).map(|it| it.text.clone());
-    Attempt {
-        trigger_facts: switches_all_triggers(&sql).then(|| facts.collect()),
-        sql,
-        context,
-        setup,
-        ..Attempt::default()
-    }
-}
-
-/// Runs the explicit `DROP` statements instead of the original. They need not run as the author:
-/// the event triggers generated them, and a `DROP` runs none of the author's code.
-fn drop_by_name(statement: &Statement<'_>) -> Attempt {
-    Attempt {
-        sql: statement.drops.unwrap_or_default().to_owned(),
-        context: Context {
-            search_path: "pg_catalog".to_owned(),
-            ..Context::default()
-        },
-        ..Attempt::default()
     }
 }

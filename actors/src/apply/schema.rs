@@ -16,7 +16,7 @@ use pgcapture_engine::{
 };
 
 use super::{
-    replay::Statement,
+    statement::Statement,
     writer::{Abort, Writer},
 };
 use crate::postgres::{ddl::CREATE_EXTENSION, quote_ident};

@@ -5,15 +5,23 @@
 use std::time::{Duration, Instant};
 
 use pgcapture_engine::{
-    apply::stand_ins::{Setup, Urgency, stand_in},
+    apply::{
+        effects::Effects,
+        stand_ins::{REPLAY_ROLE, Setup, Urgency, altered_tables, stand_in},
+    },
     dump::TableName,
 };
 use tracing::warn;
 
 use super::ApplyOptions;
-use crate::postgres::{PgError, apply::Session, catalog::published_tables, stand_ins::memberships};
+use crate::postgres::{
+    PgError,
+    apply::{Claim, Session},
+    catalog::published_names,
+    stand_ins::{memberships, roles_version},
+};
 
-/// The interval between comparisons. The source does not report changes of roles and memberships.
+/// The interval between comparisons. Only the next DDL statement reports a change of roles and memberships.
 const COMPARISON_INTERVAL: Duration = Duration::from_mins(5);
 /// The delay after a `GRANT`, so that a series of them needs few comparisons.
 const GRANT_DELAY: Duration = Duration::from_secs(2);
@@ -23,8 +31,12 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The state of one applier session. The methods that take the session require that it has no pending results.
 pub(super) struct StandIns<'a> {
     options: &'a ApplyOptions,
-    /// The replica's role owns no replicated table that a stand-in should own.
-    has_transferred_ownership: bool,
+    /// Stand-ins own objects of the replica, or were given all that they could get.
+    has_begun: bool,
+    /// A statement that was recorded with this version of the source's roles needs no comparison.
+    roles_version: Option<i64>,
+    /// The version of the statement that is about to run.
+    statement_version: Option<i64>,
     /// When to compare the stand-ins with the source's roles.
     compare_at: Instant,
     /// DDL since the last comparison may have changed the privileges that a table's code needs.
@@ -34,15 +46,16 @@ pub(super) struct StandIns<'a> {
 }
 
 impl<'a> StandIns<'a> {
-    /// Returns `None` if the replica has the source's roles, or if the session cannot create roles.
-    pub(super) fn of(options: &'a ApplyOptions, session: &Session) -> Option<Self> {
-        (!options.has_owners && session.is_superuser()).then(|| Self {
+    pub(super) fn new(options: &'a ApplyOptions) -> Self {
+        Self {
             options,
-            has_transferred_ownership: false,
+            has_begun: false,
+            roles_version: None,
+            statement_version: None,
             compare_at: Instant::now(),
             may_lack_privileges: false,
             is_retrying: true,
-        })
+        }
     }
 
     /// Notes a replayed statement. `urgency` is `None` if it has changed no privilege explicitly.
@@ -63,9 +76,46 @@ impl<'a> StandIns<'a> {
         }
     }
 
-    /// Notes that the replica's role may have become the owner of replicated objects.
-    pub(super) const fn schedule_transfer(&mut self) {
-        self.has_transferred_ownership = false;
+    /// Prepares for a statement that is not a `GRANT` or the like. [`Self::refresh`] must follow.
+    ///
+    /// A replica without stand-ins, such as one of release 0.2.0, has no record of which objects came from the source. They
+    /// are therefore matched by name, but only this once: a role could otherwise claim one of the replica's own objects.
+    pub(super) async fn before_ddl(
+        &mut self,
+        session: &mut Session,
+        tag: &str,
+        effects: Option<&Effects>,
+    ) -> Result<(), PgError> {
+        if !self.has_begun
+            && session
+                .owning_stand_ins()
+                .await?
+                .iter()
+                .all(|it| it == REPLAY_ROLE)
+            && let Some(upstream) = &self.options.upstream
+        {
+            session
+                .give_objects_of(&mut upstream.connect().await?)
+                .await?;
+            // The source may have renamed or dropped these since.
+            let tables = effects.map(|it| altered_tables(tag, it));
+            session
+                .transfer_to_replay_role(&tables.unwrap_or_default())
+                .await?;
+            self.compare_at = Instant::now();
+        }
+        self.has_begun = true;
+        if tag == "CREATE MATERIALIZED VIEW" {
+            self.before_code();
+        }
+        self.statement_version = effects.and_then(|it| it.rights.roles_version);
+        if self
+            .statement_version
+            .is_some_and(|it| Some(it) != self.roles_version)
+        {
+            self.compare_at = Instant::now();
+        }
+        Ok(())
     }
 
     /// Compares the stand-ins with the source if that is due. Returns whether it has, which invalidates the session's
@@ -74,15 +124,17 @@ impl<'a> StandIns<'a> {
     /// The replica must be able to apply its remaining changes while the source is down, so the stand-ins then stay as
     /// they are.
     pub(super) async fn refresh(&mut self, session: &mut Session) -> Result<bool, PgError> {
+        let statement_version = self.statement_version.take();
         let is_due = self.compare_at <= Instant::now();
         let Some(upstream) = self.options.upstream.as_ref().filter(|_| is_due) else {
             return Ok(false);
         };
-        let (is_compared, delay) = match session.has_stand_ins().await? {
-            false => (false, COMPARISON_INTERVAL),
-            true => match upstream.connect().await {
+        let (is_compared, delay) = match session.owning_stand_ins().await?.is_empty() {
+            true => (false, COMPARISON_INTERVAL),
+            false => match upstream.connect().await {
                 Ok(mut source) => {
-                    session.align_stand_ins(&mut source, &[], &[]).await?;
+                    self.roles_version = Some(roles_version(&mut source).await?);
+                    session.align_stand_ins(&mut source, None).await?;
                     (true, COMPARISON_INTERVAL)
                 }
                 Err(error) => {
@@ -94,52 +146,41 @@ impl<'a> StandIns<'a> {
         };
         self.compare_at = Instant::now() + delay;
         self.may_lack_privileges = false;
+        // A lagging replica cannot get closer to the statement's version by comparing again.
+        self.roles_version = statement_version.or(self.roles_version);
         Ok(is_compared)
     }
 
-    /// Takes `relations` and the tables that the source now publishes from the replica's role, unless that was done
-    /// already. The next comparison gives them to their stand-ins.
-    pub(super) async fn transfer_ownership(
-        &mut self,
-        session: &mut Session,
-        mut relations: Vec<TableName>,
-    ) -> Result<(), PgError> {
-        if self.has_transferred_ownership {
-            return Ok(());
-        }
-        if let Some(upstream) = &self.options.upstream {
-            let mut source = upstream.connect().await?;
-            let (_, tables) = published_tables(&mut source, &upstream.publication()).await?;
-            relations.extend(tables.into_iter().map(|table| table.name));
-        }
-        session.transfer_to_replay_role(&relations).await?;
-        self.has_transferred_ownership = true;
-        self.compare_at = Instant::now();
-        Ok(())
-    }
-
-    /// Gives an author's stand-in the rights that the author now has on the source, for a statement on `relations` whose
-    /// recorded rights are not enough. Invalidates the session's guards and prepared statements.
+    /// Gives an author's stand-in the rights that the author now has on the source, for a statement whose recorded rights are
+    /// not enough. `tables` is the result of [`altered_tables`], if the source has recorded them. Invalidates the session's
+    /// guards and prepared statements.
     pub(super) async fn ask_source_for_rights(
         &mut self,
         session: &mut Session,
         author: &str,
-        relations: &[TableName],
+        tables: Option<&[TableName]>,
         setup: &mut Setup,
     ) -> Result<(), PgError> {
-        self.schedule_transfer();
-        self.transfer_ownership(session, relations.to_vec()).await?;
-        if let Some(upstream) = &self.options.upstream {
-            let mut source = upstream.connect().await?;
-            let roles = memberships(&mut source, author).await?;
-            session
-                .align_stand_ins(&mut source, &roles, &setup.roles)
-                .await?;
-            self.compare_at = Instant::now() + COMPARISON_INTERVAL;
-            setup
-                .memberships
-                .extend(roles.iter().map(|it| stand_in(it)));
-        }
-        session.claim_relations(relations, &stand_in(author)).await
+        let Some(upstream) = &self.options.upstream else {
+            return Ok(());
+        };
+        let mut source = upstream.connect().await?;
+        // An administrator may have created a captured table that the replica lacked.
+        let mut captured = published_names(&mut source, &upstream.publication()).await?;
+        captured.retain(|it| tables.is_none_or(|tables| tables.contains(it)));
+        session.transfer_to_replay_role(&captured).await?;
+        let roles = memberships(&mut source, author, &setup.roles).await?;
+        let claim = Claim {
+            author,
+            source_roles: &roles,
+            stand_ins: &setup.roles,
+            relations: tables.unwrap_or_default(),
+        };
+        self.roles_version = Some(roles_version(&mut source).await?);
+        session.align_stand_ins(&mut source, Some(&claim)).await?;
+        setup
+            .memberships
+            .extend(roles.iter().map(|it| stand_in(it)));
+        Ok(())
     }
 }

@@ -13,9 +13,11 @@ use pgcapture_engine::{
         owner_notices::OwnerNotices,
         planner::{AddOutcome, Planner},
         renames::Renames,
+        stand_ins::{Setup, Urgency},
     },
     checkpoint::Checkpoint,
     codes::source,
+    dump::TableName,
     lsn::{Lsn, PgTime},
 };
 use tokio::sync::watch;
@@ -73,6 +75,7 @@ pub(super) struct Writer<'a> {
     pub(super) has_stale: bool,
     /// Change log entries whose conflict an operator has chosen to skip.
     pub(super) skips: Vec<Checkpoint>,
+    /// `None` if the replica has the source's roles, or if its role cannot use stand-ins.
     pub(super) stand_ins: Option<StandIns<'a>>,
     /// From this position on, the source's event triggers write notices and stale-table logical
     /// messages are ignored.
@@ -103,7 +106,7 @@ impl<'a> Writer<'a> {
         Self {
             options,
             status,
-            stand_ins: StandIns::of(options, &session),
+            stand_ins: None,
             session,
             planner: Planner::default(),
             defaults_changed_at: position.commit_time,
@@ -221,6 +224,28 @@ impl<'a> Writer<'a> {
         Ok(is_compared)
     }
 
+    /// See [`StandIns::after_ddl`].
+    pub(super) fn note_for_stand_ins(&mut self, urgency: Option<Urgency>) {
+        if let Some(stand_ins) = &mut self.stand_ins {
+            stand_ins.after_ddl(urgency);
+        }
+    }
+
+    /// See [`StandIns::ask_source_for_rights`].
+    pub(super) async fn ask_source_for_rights(
+        &mut self,
+        author: &str,
+        tables: Option<&[TableName]>,
+        setup: &mut Setup,
+    ) -> Result<(), PgError> {
+        if let Some(stand_ins) = &mut self.stand_ins {
+            Box::pin(stand_ins.ask_source_for_rights(&mut self.session, author, tables, setup))
+                .await?;
+            self.forget_tables();
+        }
+        Ok(())
+    }
+
     /// Clears the cached table definitions and their statements. Call this when the session's
     /// prepared statements are gone.
     pub(super) fn forget_tables(&mut self) {
@@ -305,7 +330,7 @@ impl<'a> Writer<'a> {
         self.conflicts = Default::default();
         self.is_open = false;
         self.change_count = 0;
-        self.stand_ins = StandIns::of(self.options, &self.session);
+        self.stand_ins = self.stand_ins.take().map(|_| StandIns::new(self.options));
         self.memberships.clear();
         self.renames.roll_back_to(self.position.checkpoint);
         self.session.roll_back().await?;

@@ -34,7 +34,7 @@ mod views;
 
 pub mod repair;
 
-pub(crate) use self::hooks::hooks_of_source;
+pub(crate) use self::{hooks::hooks_of_source, stand_ins::Claim};
 pub use self::{
     replay::{ReplayEffects, RowsWritten},
     session::{APPLICATION_PREFIX, PipelineError, Session},

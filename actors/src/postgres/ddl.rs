@@ -40,6 +40,9 @@ pub(super) const SECURABLES: &str = include_str!("ddl/securables.sql");
 /// The query for the privileges of roles, run on the source by the event triggers and by the applier.
 pub(super) const PRIVILEGES: &str = include_str!("ddl/privileges.sql");
 
+/// The query for the version of the source's roles, run by the event triggers and by the applier.
+pub(super) const ROLES_VERSION: &str = include_str!("ddl/roles_version.sql");
+
 /// The body of a `DO` block, run before replayed statements and at the end of the initial copy.
 pub(super) const NOT_NULL_NAMES: &str = include_str!("ddl/not_null_names.sql");
 
@@ -67,6 +70,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
         .replace("/* not_null_names.sql */", NOT_NULL_NAMES.trim_end())
         .replace("/* named.sql */", NAMED.trim_end())
         .replace("/* owned.sql */", OWNED.trim_end())
+        .replace("/* roles_version.sql */", ROLES_VERSION.trim_end())
         .replace("/* securables.sql */", SECURABLES.trim_end())
         .replace("/* privileges.sql */", PRIVILEGES.trim_end())
 });

@@ -1,25 +1,28 @@
 //! Reads what [`pgcapture_engine::apply::stand_ins`] needs from a replica and its source, and returns the statements that
-//! update the replica's stand-ins. A superuser must run them.
+//! update the replica's stand-ins.
 
 use std::collections::{BTreeSet, HashMap};
 
 use pgcapture_engine::apply::{
     effects::{OwnedObject, Privilege},
-    stand_ins::{GROUP, REPLAY_ROLE, Securable, Setup, owner_changes, privilege_changes, stand_in},
+    stand_ins::{
+        GROUP, NAME_PATTERN, REPLAY_ROLE, Securable, Setup, owner_changes, privilege_changes,
+        stand_in,
+    },
 };
 use serde_json::json;
 
 use super::{
     Connection, PgError, Row,
-    ddl::{OWNED, PRIVILEGES, SECURABLES},
+    ddl::{OWNED, PRIVILEGES, ROLES_VERSION, SECURABLES},
     quote_ident, quote_literal,
 };
 
 const PREPARE: &str = include_str!("stand_ins/prepare.sql");
+const USABLE: &str = include_str!("stand_ins/usable.sql");
 
-/// Selects the OIDs of the stand-ins. `$1` is their group.
-const STAND_INS: &str =
-    "SELECT member FROM pg_auth_members WHERE pg_get_userbyid(roleid) = $1::name";
+/// Selects the OIDs of the stand-ins. `$1` is [`NAME_PATTERN`].
+pub(super) const STAND_INS: &str = "SELECT oid FROM pg_roles WHERE rolname ~ $1";
 
 /// Selects the rows of `pg_shdepend` that tie the role `r` to this database.
 const TIES: &str = "SELECT FROM pg_shdepend, pg_database d WHERE datname = current_database() \
@@ -30,10 +33,16 @@ const TIES: &str = "SELECT FROM pg_shdepend, pg_database d WHERE datname = curre
 const IDENTITY: &str =
     "CASE kind WHEN 'DATABASE' THEN '' ELSE (pg_identify_object(classid, objid, 0)).identity END";
 
+/// Returns whether the role of this session on a replica can have stand-ins.
+pub(super) async fn are_usable(replica: &mut Connection) -> Result<bool, PgError> {
+    replica.query_value(USABLE, &[]).await
+}
+
 /// Returns the statement that creates the roles and schemas of `setup`.
 pub(super) fn prepare_sql(setup: &Setup) -> String {
     let setup = json!({
         "group": GROUP,
+        "name_pattern": NAME_PATTERN,
         "replay_role": REPLAY_ROLE,
         "roles": setup.roles,
         "used_schemas": setup.used_schemas,
@@ -44,6 +53,9 @@ pub(super) fn prepare_sql(setup: &Setup) -> String {
 }
 
 /// Returns the statements that give objects to their new owners, and create those stand-ins first.
+///
+/// Unless a superuser runs them, a new owner needs `CREATE` on the object's schema. The next comparison with the source must
+/// revoke that.
 pub(super) fn transfer_sql(objects: &[OwnedObject]) -> Vec<String> {
     let roles = BTreeSet::from_iter(objects.iter().map(|it| it.owner.clone()));
     let prepare = (!roles.is_empty()).then(|| {
@@ -53,7 +65,17 @@ pub(super) fn transfer_sql(objects: &[OwnedObject]) -> Vec<String> {
         })
     });
     let transfers = objects.iter().map(OwnedObject::transfer_sql);
-    prepare.into_iter().chain(transfers).collect()
+    let places = objects
+        .iter()
+        .filter_map(|it| Some((it.schema.as_ref()?, &it.owner)));
+    let grants = BTreeSet::from_iter(places).into_iter().map(|(schema, owner)| {
+        let block = format!(
+            "BEGIN IF NOT current_setting('is_superuser')::boolean THEN GRANT CREATE ON SCHEMA {schema} TO {}; END IF; END",
+            quote_ident(owner)
+        );
+        format!("DO {}", quote_literal(&block))
+    });
+    prepare.into_iter().chain(grants).chain(transfers).collect()
 }
 
 /// Returns the stand-ins that own an object of the replica, and [`REPLAY_ROLE`] if it does.
@@ -62,7 +84,9 @@ pub(super) async fn owners(replica: &mut Connection) -> Result<Vec<String>, PgEr
         "SELECT rolname FROM pg_roles r WHERE (oid IN ({STAND_INS}) OR rolname = $2::name) \
          AND EXISTS ({TIES} AND deptype = 'o')"
     );
-    replica.query_column(&sql, &[&GROUP, &REPLAY_ROLE]).await
+    replica
+        .query_column(&sql, &[&NAME_PATTERN, &REPLAY_ROLE])
+        .await
 }
 
 /// Returns the source's roles by the names of their stand-ins.
@@ -73,24 +97,41 @@ async fn source_roles(source: &mut Connection) -> Result<HashMap<String, String>
     Ok(roles.into_iter().map(|it| (stand_in(&it), it)).collect())
 }
 
-/// Returns a role of the source and the roles that it is a member of, or nothing if it does not exist.
+/// Returns a role of the source and the roles whose privileges it has, or nothing if it does not exist. It also returns
+/// the roles that it can become, if their stand-ins are among `new_owners`.
 pub(crate) async fn memberships(
     source: &mut Connection,
     role: &str,
+    new_owners: &[String],
 ) -> Result<Vec<String>, PgError> {
-    let sql = "SELECT r.rolname FROM pg_roles member, pg_roles r \
-         WHERE member.rolname = $1::name AND pg_has_role(member.oid, r.oid, 'MEMBER')";
-    source.query_column(sql, &[&role]).await
+    let sql = "SELECT r.rolname, pg_has_role(member.oid, r.oid, 'USAGE') AS inherits FROM pg_roles member, pg_roles r \
+         WHERE member.rolname = $1::name AND (pg_has_role(member.oid, r.oid, 'USAGE') OR pg_has_role(member.oid, r.oid, \
+          CASE WHEN current_setting('server_version_num')::int >= 160000 THEN 'SET' ELSE 'MEMBER' END))";
+    let mut roles = Vec::new();
+    for row in source.query(sql, &[&role]).await? {
+        let name: String = row.get("rolname")?;
+        if row.get::<bool>("inherits")? || new_owners.contains(&stand_in(&name)) {
+            roles.push(name);
+        }
+    }
+    Ok(roles)
 }
 
-/// Lists the objects of some roles, or of all.
-async fn owned_objects(
+pub(crate) async fn roles_version(source: &mut Connection) -> Result<i64, PgError> {
+    source.query_value(ROLES_VERSION, &[]).await
+}
+
+/// Lists the objects of some roles, or of all, that a stand-in can own. The `version` of each is its OID.
+pub(super) async fn owned_objects(
     connection: &mut Connection,
     owners: Option<&[String]>,
 ) -> Result<Vec<OwnedObject>, PgError> {
     let sql = format!(
-        "SELECT keyword, identity, rolname FROM (\n{OWNED}\n) owned JOIN pg_roles r ON r.oid = owner_id, \
-         pg_identify_object(classid, objid, 0) WHERE is_alterable AND identity IS NOT NULL AND ($1 OR rolname = ANY ($2))"
+        "SELECT keyword, identity, schema, rolname, objid::text AS id FROM (\n{OWNED}\n) owned JOIN pg_roles r ON r.oid = owner_id, \
+         pg_identify_object(classid, objid, 0) WHERE is_alterable AND identity IS NOT NULL AND ($1 OR rolname = ANY ($2)) \
+         AND keyword NOT IN ('LANGUAGE', 'FOREIGN DATA WRAPPER', 'SERVER') \
+         AND coalesce(schema, identity) !~ '^(pg_|pgcapture$)' AND identity <> 'public' \
+         AND NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = owned.classid AND d.objid = owned.objid AND deptype = 'e')"
     );
     let (is_all, owners) = (owners.is_none(), owners.unwrap_or_default());
     let rows = connection.query(&sql, &[&is_all, &owners]).await?;
@@ -98,7 +139,9 @@ async fn owned_objects(
         Ok(OwnedObject {
             keyword: row.get("keyword")?,
             identity: row.get("identity")?,
+            schema: row.get("schema")?,
             owner: row.get("rolname")?,
+            version: row.get("id")?,
             ..OwnedObject::default()
         })
     });
@@ -141,13 +184,16 @@ pub(super) async fn securables(
          FROM (\n{SECURABLES}\n) s, LATERAL (\
           SELECT array_agg(pg_get_userbyid(grantee)::text), array_agg(privilege_type) FROM aclexplode(nullif(acl, '{{}}')) \
           WHERE grantee <> owner_id AND grantee IN ({STAND_INS}) AND privilege_type = ANY (privileges)) g (roles, held) \
-         WHERE {filter} AND (kind IN ('SCHEMA', 'DATABASE') \
-          OR (owner_id IN ({STAND_INS}) OR pg_get_userbyid(owner_id) = $2::name) AND CASE kind \
+         WHERE {filter} AND pg_has_role(owner_id, 'USAGE') AND (kind IN ('SCHEMA', 'DATABASE') \
+          OR (owner_id IN ({STAND_INS}) OR pg_get_userbyid(owner_id) = $2::name OR is_common) AND CASE kind \
+           WHEN 'LANGUAGE' THEN NOT has_language_privilege('public', objid, 'USAGE') \
            WHEN 'ROUTINE' THEN NOT has_function_privilege('public', objid, 'EXECUTE') \
            WHEN 'TYPE' THEN NOT has_type_privilege('public', objid, 'USAGE') ELSE true END)"
     );
     let names = names.unwrap_or_default();
-    let rows = replica.query(&sql, &[&GROUP, &REPLAY_ROLE, &names]).await?;
+    let rows = replica
+        .query(&sql, &[&NAME_PATTERN, &REPLAY_ROLE, &names])
+        .await?;
     let objects = rows.iter().map(|row| {
         let roles: Vec<String> = row.get("roles")?;
         // The name of a concurrently dropped object is NULL.
@@ -243,9 +289,10 @@ pub(super) async fn align_privileges_sql(
         ..Setup::default()
     })];
     statements.extend(privilege_changes(&objects, &wanted, is_known));
-    let sql =
-        format!("SELECT rolname FROM pg_roles r WHERE oid IN ({STAND_INS}) AND NOT rolcanlogin");
-    let mut retired: Vec<String> = replica.query_column(&sql, &[&GROUP]).await?;
+    let sql = format!(
+        "SELECT rolname FROM pg_roles r WHERE oid IN ({STAND_INS}) AND pg_has_role(oid, 'USAGE')"
+    );
+    let mut retired: Vec<String> = replica.query_column(&sql, &[&NAME_PATTERN]).await?;
     retired.retain(|it| !active.contains(it) && !roles.contains_key(it));
     statements.extend(retired.iter().map(|it| drop_if_unused_sql(it)));
     Ok(statements)

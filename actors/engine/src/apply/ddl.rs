@@ -258,6 +258,16 @@ pub(super) fn words(statement: &str, count: usize) -> Vec<String> {
         .collect()
 }
 
+/// Returns the name that a word or a quoted identifier stands for.
+pub(super) fn identifier(token: &str) -> String {
+    // PostgreSQL truncates a longer name.
+    const NAME_BYTES_MAX: usize = 63;
+    let quoted = token.strip_prefix('"').and_then(|it| it.strip_suffix('"'));
+    let mut name = quoted.map_or_else(|| token.to_ascii_lowercase(), |it| it.replace("\"\"", "\""));
+    name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
+    name
+}
+
 /// Returns all tokens except whitespace and comments, in upper case.
 pub(super) fn upper_tokens(statement: &str) -> Vec<String> {
     let tokens = Tokens(statement).filter(|token| token.kind != Kind::Space);

@@ -84,6 +84,10 @@ pub struct Effects {
 pub struct Rights {
     /// The roles that the author is a member of.
     pub roles: Vec<String>,
+    /// Differs between two statements if the source's roles or memberships have changed.
+    pub roles_version: Option<i64>,
+    /// The tables with row security that the statement names in `LIKE`, as written in SQL. The author may select from them.
+    pub models: Vec<String>,
     /// The schemas of the objects that the statement involves, with their owners.
     pub schemas: BTreeMap<String, String>,
     /// The privileges on those objects. If the statement may name a new owner, they include those of `roles`.
@@ -177,6 +181,8 @@ pub struct OwnedObject {
     pub keyword: String,
     /// The object's name as written in SQL.
     pub identity: String,
+    /// Its schema as written in SQL, if it has one. Notices omit it.
+    pub schema: Option<String>,
     pub owner: String,
     /// Identifies the source transaction that last changed the object.
     #[serde(default)]

@@ -1,6 +1,6 @@
 //! Fallbacks that the applier tries when a logical replica rejects a replayed DDL statement.
 
-use super::ddl::upper_tokens;
+use super::ddl::{Kind, Tokens, identifier, upper_tokens};
 
 /// SQLSTATE prefixes of errors that the statement did not cause: connection failure, deadlock,
 /// insufficient resources, operator intervention, disk error and unavailable lock.
@@ -37,7 +37,8 @@ pub enum Fallback {
     /// Run the statement as its author, but outside the restricted context, which rejects a
     /// `SET role` clause.
     Unrestricted,
-    /// Run the statement as the replica's superuser, because a superuser ran it on the source.
+    /// Run the statement as the replica's role, because a superuser ran it on the source, or because it
+    /// runs only a trusted extension's script.
     AsSuperuser,
     /// Drop the objects that the source dropped, if they exist on the replica.
     DropByName,
@@ -62,6 +63,8 @@ pub struct FallbackContext<'a> {
     pub has_stand_in: bool,
     /// Whether a superuser ran the statement on the source.
     pub is_by_superuser: bool,
+    /// Whether the statement does nothing but update an extension whose scripts run as a superuser for every role.
+    pub updates_trusted_extension: bool,
     /// Whether the source recorded the names of the dropped objects.
     pub names_drops: bool,
     /// The result of [`only_sets_role`](super::role_clause::only_sets_role).
@@ -82,6 +85,15 @@ pub struct FallbackContext<'a> {
 pub fn needs_type_owner(tag: &str, sql: &str) -> bool {
     matches!(tag, "ALTER DOMAIN" | "ALTER TYPE")
         && !upper_tokens(sql).windows(2).any(|it| it == ["OWNER", "TO"])
+}
+
+/// Returns the name of the extension if the statement is `ALTER EXTENSION … UPDATE`.
+#[must_use]
+pub fn updated_extension(tag: &str, sql: &str) -> Option<String> {
+    let is_update =
+        tag == "ALTER EXTENSION" && upper_tokens(sql).get(3).is_some_and(|it| it == "UPDATE");
+    let name = Tokens(sql).filter(|it| it.kind != Kind::Space).nth(2);
+    name.filter(|_| is_update).map(|it| identifier(it.text))
 }
 
 /// Returns whether an error is transient, so that the same statement can be retried later.
@@ -107,6 +119,7 @@ impl FallbackContext<'_> {
             && CAUSED_BY_ROWS.iter().any(|it| sqlstate.starts_with(it));
         let is_denied = sqlstate == INSUFFICIENT_PRIVILEGE;
         let is_denied_to_stand_in = is_denied && self.has_stand_in;
+        let may_elevate = self.is_by_superuser || self.updates_trusted_extension;
         let lacks_object = is_denied || is_undefined(sqlstate);
         let is_drop = self.names_drops && self.tag.starts_with("DROP ");
         let fallbacks = [
@@ -122,17 +135,14 @@ impl FallbackContext<'_> {
             (Fallback::EmptyPartitions, is_of_rows),
             (
                 Fallback::AskSourceForRights,
-                is_denied_to_stand_in && !self.is_by_superuser,
+                is_denied_to_stand_in && !may_elevate,
             ),
             (
                 Fallback::LendOwnership,
                 is_denied && self.has_owners && self.needs_type_owner,
             ),
             (Fallback::Unrestricted, is_denied && self.only_sets_role),
-            (
-                Fallback::AsSuperuser,
-                is_denied_to_stand_in && self.is_by_superuser,
-            ),
+            (Fallback::AsSuperuser, is_denied_to_stand_in && may_elevate),
             (Fallback::DropByName, lacks_object && is_drop),
             (Fallback::WithoutData, makes_view),
             (
@@ -233,6 +243,14 @@ mod tests {
             ..create
         };
         assert_eq!(all(create, "42501"), [AsSuperuser]);
+    }
+
+    #[test]
+    fn only_an_update_names_an_extension() {
+        let name = |rest| updated_extension("ALTER EXTENSION", &format!("alter extension {rest}"));
+        assert_eq!(name("CIText update to '1.6'").as_deref(), Some("citext"));
+        assert_eq!(name("\"uuid-ossp\" UPDATE").as_deref(), Some("uuid-ossp"));
+        assert_eq!(name("update ADD TABLE t"), None);
     }
 
     #[test]

@@ -2,11 +2,8 @@
 
 use std::ops::Range;
 
-use super::ddl::{Kind, Token, Tokens, split, words};
+use super::ddl::{Kind, Token, Tokens, identifier, split, words};
 use crate::tables::coverage::quote_ident;
-
-/// PostgreSQL truncates a longer name.
-const NAME_BYTES_MAX: usize = 63;
 
 /// A role that becomes an owner.
 struct Clause {
@@ -36,14 +33,10 @@ fn tokens(statement: &str) -> Vec<(Kind, Range<usize>)> {
 }
 
 fn role_name(token: &str) -> Option<String> {
-    let quoted = token.strip_prefix('"').and_then(|it| it.strip_suffix('"'));
-    let mut name = quoted.map_or_else(|| token.to_ascii_lowercase(), |it| it.replace("\"\"", "\""));
-    name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
-    let is_current = matches!(
-        name.as_str(),
-        "current_user" | "current_role" | "session_user"
-    );
-    (quoted.is_some() || !is_current).then_some(name)
+    let is_current = ["current_user", "current_role", "session_user"]
+        .iter()
+        .any(|it| token.eq_ignore_ascii_case(it));
+    (!is_current).then(|| identifier(token))
 }
 
 fn clauses(statement: &str) -> Vec<Clause> {

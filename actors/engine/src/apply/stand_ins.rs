@@ -13,16 +13,19 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     ddl::{Context, words},
-    effects::{Effects, OwnedObject, Privilege},
+    effects::{Effects, Object, OwnedObject, Privilege},
     owner_clauses::{named_owners, replace_owners},
 };
-use crate::tables::coverage::quote_ident;
+use crate::{dump::TableName, tables::coverage::quote_ident};
 
 /// Owns an object until its owner on the source is known. It also writes a table whose code several roles control.
 pub const REPLAY_ROLE: &str = "pgcapture_replay";
 
 /// The group of all stand-ins. It may use the replicated schemas, and owns nothing.
 pub const GROUP: &str = "pgcapture_stand_ins";
+
+/// A regular expression for the names of stand-ins.
+pub const NAME_PATTERN: &str = "^pgcapture_(as|for)_";
 
 /// The longest role name that fits into its stand-in's name.
 const PLAIN_NAME_BYTES_MAX: usize = 50;
@@ -62,6 +65,8 @@ pub struct Setup {
     pub roles: Vec<String>,
     /// The roles that the author is a member of while the statement runs, if they exist.
     pub memberships: Vec<String>,
+    /// The same as [`Rights::models`](super::effects::Rights::models).
+    pub models: Vec<String>,
     /// The schemas that all stand-ins may use from now on.
     pub used_schemas: Vec<String>,
     /// The schemas to create if they are missing, with their owners.
@@ -91,7 +96,22 @@ impl Setup {
             memberships: rights.roles.iter().map(|it| stand_in(it)).collect(),
             new_schemas: new_schemas.collect(),
             used_schemas: rights.schemas.into_keys().collect(),
+            models: rights.models,
         }
+    }
+
+    /// Lets the new owners create objects wherever the author may. Only a superuser can give an object to a role
+    /// that may not.
+    pub fn admit_new_owners(&mut self) {
+        let of_author = self.privileges.iter().filter(|it| it.kind == "SCHEMA");
+        let of_owners = of_author.flat_map(|it| {
+            self.roles.iter().map(|role| Privilege {
+                role: role.clone(),
+                ..it.clone()
+            })
+        });
+        let of_owners = Vec::from_iter(of_owners);
+        self.privileges.extend(of_owners);
     }
 }
 
@@ -144,6 +164,21 @@ pub fn owner_changes(
         })
     });
     changes.collect()
+}
+
+/// Returns the objects of `after` that `before` lacks, with `owner` as their owner. An object's `version` must be its OID.
+#[must_use]
+pub fn new_objects(
+    before: &[OwnedObject],
+    mut after: Vec<OwnedObject>,
+    owner: &str,
+) -> Vec<OwnedObject> {
+    let known = BTreeSet::from_iter(before.iter().map(|it| (&it.keyword, &it.version)));
+    after.retain(|it| !known.contains(&(&it.keyword, &it.version)));
+    for object in &mut after {
+        owner.clone_into(&mut object.owner);
+    }
+    after
 }
 
 /// A replicated object, a schema or the database, as the replica has it.
@@ -206,12 +241,24 @@ pub fn privilege_changes(
     statements
 }
 
+/// Returns the tables that a statement proves to be replicated, if the replica has them. A new table or a view could
+/// instead have the name of one of the replica's own tables.
+#[must_use]
+pub fn altered_tables(tag: &str, effects: &Effects) -> Vec<TableName> {
+    let is_new = matches!(tag, "CREATE TABLE" | "CREATE SCHEMA");
+    let objects = effects
+        .objects
+        .iter()
+        .filter(|it| !is_new && !it.is_uncapturable);
+    objects.filter_map(Object::relation).collect()
+}
+
 /// How soon the stand-ins must be compared with the source after a statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Urgency {
     /// Before any code runs.
     Immediate,
-    /// Before a table's code runs, and soon enough for the readers of views.
+    /// Before a table's code runs or a materialized view is filled, and soon enough for the readers of views.
     Soon,
 }
 
@@ -277,6 +324,7 @@ mod tests {
             privileges: ["app", "heir", "team"]
                 .map(|role| privilege(role, "SELECT"))
                 .into(),
+            ..Rights::default()
         };
         let effects = Effects {
             rights,

@@ -11,8 +11,8 @@ impl Session {
     /// the source's roles, `effects` must name their stand-ins.
     pub(crate) async fn reassign(&mut self, effects: &Effects) -> Result<(), PgError> {
         let sql = format!(
-            "SELECT keyword, (pg_identify_object(classid, objid, 0)).identity, rolname, grantees FROM (\n{OWNED}\n) owned \
-             JOIN pg_roles r ON r.oid = owner_id WHERE is_alterable AND rolname = ANY ($1) \
+            "SELECT keyword, identity, schema, rolname, grantees FROM (\n{OWNED}\n) owned \
+             JOIN pg_roles r ON r.oid = owner_id, pg_identify_object(classid, objid, 0) WHERE is_alterable AND rolname = ANY ($1) \
              ORDER BY keyword <> 'SCHEMA'"
         );
         let mut found = Vec::new();
@@ -24,6 +24,7 @@ impl Session {
             found.push(OwnedObject {
                 keyword: row.get("keyword")?,
                 identity: row.get::<Option<String>>("identity")?.unwrap_or_default(),
+                schema: row.get("schema")?,
                 owner: row.get("rolname")?,
                 grantees: Some(row.get("grantees")?),
                 ..OwnedObject::default()

@@ -1,9 +1,14 @@
-//! Prepares the stand-ins of a replica that lacks the source's roles and whose applier is a superuser.
+//! Prepares the stand-ins of a replica that lacks the source's roles.
+
+use std::collections::BTreeSet;
 
 use pgcapture_engine::{
     apply::{
         effects::OwnedObject,
-        stand_ins::{REPLAY_ROLE, Setup, privilege_changes},
+        stand_ins::{
+            NAME_PATTERN, REPLAY_ROLE, Setup, new_objects, owner_changes, privilege_changes,
+            stand_in,
+        },
     },
     dump::TableName,
     tables::coverage::sql_name,
@@ -15,23 +20,42 @@ use crate::postgres::{
     guard::{self, replay_role::transfer_ownership_sql},
     quote_ident,
     stand_ins::{
-        align_owners_sql, align_privileges_sql, owners, prepare_sql, securables, transfer_sql,
+        STAND_INS, align_owners_sql, align_privileges_sql, are_usable, owned_objects, owners,
+        prepare_sql, securables, transfer_sql,
     },
 };
 
-/// Memberships that a role has only while it runs one statement.
+/// The statements that take back the rights that a stand-in has only while it runs one statement.
 #[derive(Debug)]
-pub(crate) struct LentRoles {
-    /// Both are written as SQL.
-    roles: String,
-    member: String,
+#[must_use]
+pub(crate) struct Loan(Vec<String>);
+
+/// A statement that its author's stand-in was denied.
+#[derive(Debug)]
+pub(crate) struct Claim<'a> {
+    pub(crate) author: &'a str,
+    /// The author and the roles that it is a member of, if it still exists on the source.
+    pub(crate) source_roles: &'a [String],
+    /// The stand-ins that the statement needs.
+    pub(crate) stand_ins: &'a [String],
+    /// The result of [`altered_tables`](pgcapture_engine::apply::stand_ins::altered_tables).
+    pub(crate) relations: &'a [TableName],
 }
 
 /// These methods require a session with no statements in flight.
 impl Session {
-    /// Returns whether the replica has objects of stand-ins, or objects that wait for one.
-    pub(crate) async fn has_stand_ins(&mut self) -> Result<bool, PgError> {
-        Ok(!owners(&mut self.connection).await?.is_empty())
+    pub(crate) async fn can_use_stand_ins(&mut self) -> Result<bool, PgError> {
+        are_usable(&mut self.connection).await
+    }
+
+    /// Returns the stand-ins that own an object, and [`REPLAY_ROLE`] if it does.
+    pub(crate) async fn owning_stand_ins(&mut self) -> Result<Vec<String>, PgError> {
+        owners(&mut self.connection).await
+    }
+
+    pub(crate) async fn is_trusted_extension(&mut self, name: &str) -> Result<bool, PgError> {
+        let sql = "SELECT bool_and(trusted AND superuser) IS TRUE FROM pg_available_extension_versions WHERE name = $1::name";
+        self.connection.query_value(sql, &[&name]).await
     }
 
     /// Creates the roles, schemas and grants of `setup`.
@@ -46,34 +70,93 @@ impl Session {
             .await
     }
 
-    /// Makes `member` a member of those `roles` that exist. Memberships are valid in all databases of the server, so they
-    /// must be returned before the transaction commits.
-    pub(crate) async fn lend_roles(
+    /// Gives `member` the memberships and the models of `setup`. Memberships are valid in all databases of the server, so
+    /// the loan must end before the transaction commits.
+    pub(crate) async fn lend_rights(
         &mut self,
-        roles: &[String],
+        setup: &Setup,
         member: &str,
-    ) -> Result<Option<LentRoles>, PgError> {
-        if roles.is_empty() {
-            return Ok(None);
+    ) -> Result<Loan, PgError> {
+        let (mut lend, mut take_back, name) = (Vec::new(), Vec::new(), quote_ident(member));
+        if !setup.memberships.is_empty() {
+            let sql = "SELECT quote_ident(rolname) FROM pg_roles WHERE rolname = ANY ($1::name[]) \
+                 AND NOT pg_has_role($2::name, oid, 'MEMBER') AND NOT pg_has_role(oid, $2::name, 'MEMBER') ORDER BY 1";
+            for role in self
+                .connection
+                .query_column::<String>(sql, &[&setup.memberships, &member])
+                .await?
+            {
+                lend.push(format!("GRANT {role} TO {name}"));
+                take_back.push(format!("REVOKE {role} FROM {name}"));
+            }
         }
-        let sql = "SELECT string_agg(quote_ident(rolname), ', ' ORDER BY rolname) FROM pg_roles WHERE rolname = ANY ($1::name[]) \
-             AND NOT pg_has_role($2::name, oid, 'MEMBER') AND NOT pg_has_role(oid, $2::name, 'MEMBER')";
-        let roles: Option<String> = self.connection.query_value(sql, &[&roles, &member]).await?;
-        let Some(roles) = roles else {
-            return Ok(None);
-        };
-        let member = quote_ident(member);
-        self.connection
-            .batch_execute(&format!("GRANT {roles} TO {member}"))
-            .await?;
-        Ok(Some(LentRoles { roles, member }))
+        if !setup.models.is_empty() {
+            let sql = format!(
+                "SELECT DISTINCT c.oid::regclass::text AS name, relrowsecurity FROM unnest($2) model \
+                 JOIN pg_class c ON c.oid = to_regclass(model) \
+                 WHERE relowner IN ({STAND_INS}) AND NOT has_table_privilege($3::name, c.oid, 'SELECT')"
+            );
+            // `LIKE` requires `SELECT`. The policy hides the rows from any code that the statement evaluates.
+            for row in self
+                .connection
+                .query(&sql, &[&NAME_PATTERN, &setup.models, &member])
+                .await?
+            {
+                let table: String = row.get("name")?;
+                lend.push(format!(
+                    "GRANT SELECT ON {table} TO {name}; ALTER TABLE {table} ENABLE ROW LEVEL SECURITY; \
+                     CREATE POLICY pgcapture_no_rows ON {table} AS RESTRICTIVE TO {name} USING (false)"
+                ));
+                take_back.push(format!(
+                    "REVOKE SELECT ON {table} FROM {name}; DROP POLICY pgcapture_no_rows ON {table}"
+                ));
+                if !row.get::<bool>("relrowsecurity")? {
+                    take_back.push(format!("ALTER TABLE {table} DISABLE ROW LEVEL SECURITY"));
+                }
+            }
+        }
+        self.run_own_ddl(lend).await?;
+        Ok(Loan(take_back))
     }
 
-    pub(crate) async fn return_roles(&mut self, lent: &LentRoles) -> Result<(), PgError> {
-        let LentRoles { roles, member } = lent;
+    pub(crate) async fn end_loan(&mut self, loan: Loan) -> Result<(), PgError> {
+        self.run_own_ddl(loan.0).await
+    }
+
+    /// Lists the objects of the session's role that a stand-in could own.
+    pub(crate) async fn own_objects(&mut self) -> Result<Vec<OwnedObject>, PgError> {
         self.connection
-            .batch_execute(&format!("REVOKE {roles} FROM {member}"))
-            .await
+            .batch_execute(&Self::default_plans_sql())
+            .await?;
+        let role = [self
+            .connection
+            .query_value("SELECT current_user", &[])
+            .await?];
+        let objects = owned_objects(&mut self.connection, Some(&role)).await?;
+        self.set_up().await?;
+        Ok(objects)
+    }
+
+    /// Gives `role` the objects that the session's role has got since [`Self::own_objects`] returned `before`.
+    pub(crate) async fn give_new_objects(
+        &mut self,
+        before: &[OwnedObject],
+        role: &str,
+    ) -> Result<(), PgError> {
+        let created = new_objects(before, self.own_objects().await?, role);
+        self.run_own_ddl(transfer_sql(&created)).await
+    }
+
+    /// Gives each object of the session's role to a stand-in, if `source` has an object of the same kind and name.
+    pub(crate) async fn give_objects_of(&mut self, source: &mut Connection) -> Result<(), PgError> {
+        let on_source = owned_objects(source, None).await?;
+        let claimants = Vec::from_iter(BTreeSet::from_iter(
+            on_source.iter().map(|it| it.owner.clone()),
+        ));
+        let changes = owner_changes(&self.own_objects().await?, &on_source, &claimants);
+        let mut statements = guard::drops(&mut self.connection).await?;
+        statements.extend(transfer_sql(&changes));
+        self.run_own_ddl(statements).await
     }
 
     /// Makes [`REPLAY_ROLE`] the owner of `relations` and their dependencies, until [`Self::align_stand_ins`]. Only objects
@@ -92,16 +175,15 @@ impl Session {
         self.run_own_ddl(statements).await
     }
 
-    /// Gives the stand-ins the objects and privileges that their roles have on `source`. `claimants` are the source's roles
-    /// of an author whose statement was denied, and `authors` are the stand-ins that the statement needs.
-    ///
-    /// Invalidates every table's guard.
+    /// Gives the stand-ins the objects and privileges that their roles have on `source`. Invalidates every table's guard.
     pub(crate) async fn align_stand_ins(
         &mut self,
         source: &mut Connection,
-        claimants: &[String],
-        authors: &[String],
+        claim: Option<&Claim<'_>>,
     ) -> Result<(), PgError> {
+        let (claimants, authors) = claim
+            .map(|it| (it.source_roles, it.stand_ins))
+            .unwrap_or_default();
         let drops = guard::drops(&mut self.connection).await?;
         self.run_own_ddl(drops).await?;
         self.connection
@@ -109,6 +191,10 @@ impl Session {
             .await?;
         let statements = align_owners_sql(source, &mut self.connection, claimants).await?;
         self.run_own_ddl(statements).await?;
+        if let Some(claim) = claim {
+            self.claim_relations(claim.relations, &stand_in(claim.author))
+                .await?;
+        }
         let statements = align_privileges_sql(source, &mut self.connection, authors).await?;
         self.run_own_ddl(statements).await?;
         self.set_up().await?;
@@ -116,25 +202,24 @@ impl Session {
     }
 
     /// Gives `role` those `relations` whose owner on the source is not known.
-    pub(crate) async fn claim_relations(
+    async fn claim_relations(
         &mut self,
         relations: &[TableName],
         role: &str,
     ) -> Result<(), PgError> {
-        let sql = "SELECT name FROM unnest($1) name JOIN pg_class c ON c.oid = to_regclass(name) \
-             WHERE pg_get_userbyid(relowner) = $2::name AND relkind IN ('r', 'p')";
+        let sql = "SELECT name, relnamespace::regnamespace::text AS schema FROM unnest($1) name \
+             JOIN pg_class c ON c.oid = to_regclass(name) WHERE pg_get_userbyid(relowner) = $2::name AND relkind IN ('r', 'p')";
         let names: Vec<String> = relations.iter().map(sql_name).collect();
-        let names: Vec<String> = self
-            .connection
-            .query_column(sql, &[&names, &REPLAY_ROLE])
-            .await?;
-        let tables = names.into_iter().map(|identity| OwnedObject {
-            keyword: "TABLE".to_owned(),
-            identity,
-            owner: role.to_owned(),
-            ..OwnedObject::default()
-        });
-        self.run_own_ddl(transfer_sql(&Vec::from_iter(tables)))
-            .await
+        let mut tables = Vec::new();
+        for row in self.connection.query(sql, &[&names, &REPLAY_ROLE]).await? {
+            tables.push(OwnedObject {
+                keyword: "TABLE".to_owned(),
+                identity: row.get("name")?,
+                schema: row.get("schema")?,
+                owner: role.to_owned(),
+                ..OwnedObject::default()
+            });
+        }
+        self.run_own_ddl(transfer_sql(&tables)).await
     }
 }

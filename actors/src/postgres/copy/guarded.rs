@@ -122,7 +122,7 @@ impl Target {
         source: &mut Connection,
         plan: &Plan,
     ) -> Result<GuardedEntries, CopyError> {
-        if !plan.is_whole && !self.is_superuser().await? {
+        if !plan.is_whole && !self.can_use_stand_ins().await? {
             // The replica's role owns every object, and cannot create a role to substitute for it.
             return Ok(GuardedEntries::new());
         }

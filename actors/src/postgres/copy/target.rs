@@ -29,7 +29,7 @@ use crate::postgres::{
         replay_role::{CLOSE_DEFINERS, transfer_ownership_sql},
     },
     quote_literal,
-    stand_ins::{align_owners_sql, align_privileges_sql},
+    stand_ins::{align_owners_sql, align_privileges_sql, are_usable},
 };
 
 /// Maximum number of conflicting tables to name in an error.
@@ -199,8 +199,8 @@ impl Target {
             .map_err(schema_error("create the tables"))
     }
 
-    /// Transfers the copied objects to the stand-ins of their owners. This is done only if a
-    /// superuser owns them in place of the source's roles, and if DDL will be replayed, a table contains
+    /// Transfers the copied objects to the stand-ins of their owners. This is done only if the
+    /// replica's role can use stand-ins, and if DDL will be replayed, a table contains
     /// code chosen by such a role, or the restore `has_guarded_entries`. The check for code runs on the
     /// source, because the replica has no indexes yet.
     pub async fn transfer_to_stand_ins(
@@ -210,7 +210,7 @@ impl Target {
         has_guarded_entries: bool,
     ) -> Result<(), CopyError> {
         let doing = "transfer the tables to unprivileged roles";
-        if plan.is_whole || !self.is_superuser().await? {
+        if plan.is_whole || !self.can_use_stand_ins().await? {
             return Ok(());
         }
         if !plan.replays_ddl && !has_guarded_entries && !has_code(source, &plan.tables).await? {
@@ -254,10 +254,9 @@ impl Target {
             .map_err(schema_error("create the indexes and finish the copy"))
     }
 
-    pub(super) async fn is_superuser(&mut self) -> Result<bool, CopyError> {
-        let sql = "SELECT current_setting('is_superuser')::boolean";
-        let is_superuser = self.connection.query_value(sql, &[]).await;
-        is_superuser.map_err(CopyError::on_target("check the role's privileges"))
+    pub(super) async fn can_use_stand_ins(&mut self) -> Result<bool, CopyError> {
+        let is_usable = are_usable(&mut self.connection).await;
+        is_usable.map_err(CopyError::on_target("check the role's privileges"))
     }
 
     async fn run(&mut self, sql: &str) -> Result<(), PgError> {

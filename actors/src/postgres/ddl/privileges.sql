@@ -2,6 +2,7 @@
 -- defines `holders`, with the column `role_id`, and `subjects`, with rows of securables.sql.
 --
 -- A replica may lack a table's policies, so a role that is subject to row security gets no privilege on the rows.
+-- A common object counts only if it is restricted here, so that a restriction on only the replica stays in force.
 WITH gates AS MATERIALIZED (
     SELECT role_id, gate_id FROM holders, (SELECT DISTINCT gate_id FROM subjects) AS g
     WHERE CASE gate_id WHEN 0 THEN TRUE ELSE has_schema_privilege(role_id, gate_id, 'USAGE') END
@@ -12,9 +13,12 @@ FROM gates INNER JOIN subjects USING (gate_id), unnest(privileges) AS privilege
 WHERE CASE
     WHEN kind = 'DATABASE' THEN has_database_privilege(role_id, objid, privilege)
     WHEN kind = 'SCHEMA' THEN has_schema_privilege(role_id, objid, privilege)
-    WHEN role_id = owner_id THEN FALSE
+    WHEN role_id = owner_id AND NOT is_common THEN FALSE
     WHEN kind = 'TYPE' THEN has_type_privilege(role_id, objid, privilege)
+    WHEN kind = 'LANGUAGE' THEN has_language_privilege(role_id, objid, privilege)
+        AND NOT has_language_privilege('public', objid, privilege)
     WHEN kind = 'ROUTINE' THEN has_function_privilege(role_id, objid, privilege)
+        AND NOT (is_common AND has_function_privilege('public', objid, privilege))
     WHEN kind = 'SEQUENCE' THEN has_sequence_privilege(role_id, objid, privilege)
     WHEN privilege = 'REFERENCES' THEN has_any_column_privilege(role_id, objid, privilege)
     WHEN has_table_privilege(role_id, objid, privilege) THEN privilege = 'TRIGGER' OR (

@@ -1,5 +1,5 @@
-//! The unprivileged `pgcapture_replay` role. If a replica lacks the source's roles and is written by a superuser, this role
-//! takes the replicated objects from that superuser. Each then goes to the stand-in of its owner on the source.
+//! The unprivileged `pgcapture_replay` role. On a replica with stand-ins, it takes the replicated objects from the
+//! replica's role. Each then goes to the stand-in of its owner on the source.
 
 use pgcapture_engine::apply::stand_ins::REPLAY_ROLE;
 
@@ -38,12 +38,14 @@ pub(in crate::postgres) async fn transfer_ownership_sql(
         "WITH RECURSIVE roots AS ({roots}), {NEEDED}, \
          stand_in AS (SELECT oid FROM pg_roles WHERE rolname = '{REPLAY_ROLE}') \
          SELECT statement FROM (\
-          SELECT 1, 'CREATE ROLE {REPLAY_ROLE} NOLOGIN' WHERE NOT EXISTS (TABLE stand_in) \
+          SELECT 0, 'CREATE ROLE {REPLAY_ROLE} NOLOGIN' WHERE NOT EXISTS (TABLE stand_in) \
+          UNION ALL SELECT 1, 'GRANT {REPLAY_ROLE} TO CURRENT_USER' WHERE NOT current_setting('is_superuser')::boolean \
+           AND NOT EXISTS (SELECT FROM stand_in WHERE pg_has_role(oid, 'USAGE')) \
           UNION ALL SELECT 2, format('GRANT CREATE ON DATABASE %I TO {REPLAY_ROLE}', current_database()) \
            WHERE NOT EXISTS (SELECT FROM stand_in WHERE has_database_privilege(oid, current_database(), 'CREATE')) \
           UNION ALL SELECT 2, format('GRANT %s ON SCHEMA %I TO {REPLAY_ROLE}', privilege, nspname) \
            FROM pg_namespace n, unnest('{{USAGE, CREATE}}'::text[]) privilege \
-           WHERE nspname !~ '^pg_' AND nspname <> 'pgcapture' AND (nspname = 'public' \
+           WHERE nspname !~ '^pg_' AND nspname <> 'pgcapture' AND pg_has_role(nspowner, 'USAGE') AND (nspname = 'public' \
             OR (n.tableoid, n.oid) IN (TABLE needed) \
             OR privilege = 'USAGE' AND n.oid IN (SELECT extnamespace FROM pg_extension)) \
            AND NOT EXISTS (SELECT FROM stand_in s WHERE has_schema_privilege(s.oid, n.oid, privilege)) \

@@ -4,6 +4,8 @@ use pgcapture_harness::{Result, Server};
 
 use super::pair::Pair;
 
+const ALL_TABLES: &str = "--tables '*.*'";
+
 /// On a replica, `report()` logs what its caller can do to the objects of `hr`, and undoes it.
 const TWO_OWNERS: &str = "CREATE ROLE hr; CREATE ROLE eve; CREATE TABLE done (id int PRIMARY KEY); \
      CREATE SCHEMA hr AUTHORIZATION hr; CREATE SCHEMA eve AUTHORIZATION eve; GRANT USAGE ON SCHEMA hr TO eve; \
@@ -43,14 +45,40 @@ fn reports_since(replica: &Server, from: usize) -> Vec<String> {
     reports
 }
 
+/// Makes the replica's role what a managed service provides. Before PostgreSQL 15, only a superuser may set
+/// `session_replication_role`.
+async fn with_managed_replica(schema: &str) -> Result<Option<Pair>> {
+    let Some(replica) = Server::setup().with_major(15..)? else {
+        return Ok(None);
+    };
+    let mut pair = Pair::on(Server::setup(), replica, schema, ALL_TABLES).await?;
+    let role = "CREATE ROLE writer LOGIN CREATEROLE; GRANT SET ON PARAMETER session_replication_role TO writer; \
+         ALTER DATABASE postgres OWNER TO writer; REVOKE TEMP ON DATABASE postgres FROM public";
+    pair.replica.sql(role).await?;
+    let url = pair.replica.url("postgres").replace("postgres@", "writer@");
+    pair.harness.node.set("REPLICA", &url);
+    Ok(Some(pair))
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn code_has_only_the_privileges_of_its_role_on_each_major() -> Result<()> {
-    let pair = Pair::of(TWO_OWNERS, "--tables '*.*'").await?;
+    code_has_only_the_privileges_of_its_role(&Pair::of(TWO_OWNERS, ALL_TABLES).await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_that_may_create_roles_isolates_code_too_on_each_major() -> Result<()> {
+    match with_managed_replica(TWO_OWNERS).await? {
+        Some(pair) => code_has_only_the_privileges_of_its_role(&pair).await,
+        None => Ok(()),
+    }
+}
+
+async fn code_has_only_the_privileges_of_its_role(pair: &Pair) -> Result<()> {
     let (source, replica) = (&pair.harness.server, &pair.replica);
     pair.follow("").await?;
     assert_eq!(reports_since(replica, 0), ["check can {}"], "initial copy");
     let ddl = "SET ROLE eve; CREATE VIEW eve.v AS TABLE hr.pay; ALTER TABLE eve.t ADD CHECK (id <> 1 OR eve.report('DDL') > 0)";
-    assert_eq!(reports(&pair, ddl).await?, ["DDL can {}"]);
+    assert_eq!(reports(pair, ddl).await?, ["DDL can {}"]);
     let error = format!("{:#}", replica.sql("TABLE eve.v").await.unwrap_err());
     assert!(error.contains("permission denied for table pay"), "{error}");
 
@@ -59,7 +87,7 @@ async fn code_has_only_the_privileges_of_its_role_on_each_major() -> Result<()> 
     replica.until(may_read, "t").await?;
     assert_eq!(replica.value("SELECT id FROM eve.v").await?, "1");
     assert_eq!(
-        reports(&pair, "INSERT INTO eve.t VALUES (2)").await?,
+        reports(pair, "INSERT INTO eve.t VALUES (2)").await?,
         ["check can {SELECT}"]
     );
     for (id, (change, undo)) in (3..).zip([
@@ -77,7 +105,7 @@ async fn code_has_only_the_privileges_of_its_role_on_each_major() -> Result<()> 
         ),
     ]) {
         let sql = format!("{change}; INSERT INTO eve.t VALUES ({id})");
-        assert_eq!(reports(&pair, &sql).await?, ["check can {}"], "{change}");
+        assert_eq!(reports(pair, &sql).await?, ["check can {}"], "{change}");
         source.sql(undo).await?;
         replica.until(may_read, "t").await?;
     }
@@ -86,12 +114,94 @@ async fn code_has_only_the_privileges_of_its_role_on_each_major() -> Result<()> 
     let ddl = "GRANT hr TO eve; SET ROLE eve; ALTER TABLE hr.pay ADD CONSTRAINT c CHECK (eve.report('member') > 0); \
          ALTER TABLE hr.pay DROP CONSTRAINT c";
     assert_eq!(
-        reports(&pair, ddl).await?,
+        reports(pair, ddl).await?,
         ["member can {SELECT,DELETE,VALUES,VALUES,COMMENT,CREATE}"]
     );
     let is_member = "SELECT pg_has_role('pgcapture_as_eve', 'pgcapture_as_hr', 'MEMBER')";
     assert_eq!(replica.value(is_member).await?, "f");
+    let ddl = "REVOKE hr FROM eve; ALTER ROLE eve NOINHERIT; GRANT hr TO eve; \
+         SET ROLE eve; CREATE MATERIALIZED VIEW eve.m AS SELECT eve.report('former heir')";
+    assert_eq!(reports(pair, ddl).await?, ["former heir can {SELECT}"]);
+
+    // LIKE needs SELECT, which must not reveal the rows that a policy hides.
+    let ddl = "ALTER TABLE hr.pay ENABLE ROW LEVEL SECURITY; SET ROLE eve; CREATE DOMAIN eve.spy AS int \
+          CHECK (query_to_xml('TABLE hr.pay', true, true, '')::text = ''); \
+         CREATE TABLE eve.copy (LIKE hr.pay, spies eve.spy[] DEFAULT '{1}')";
+    source.sql(ddl).await?;
+    pair.until_applied().await?;
+    assert_eq!(replica.value(may_read).await?, "f");
+    assert_eq!(replica.value("SELECT count(*) FROM pg_policy").await?, "0");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_cannot_claim_an_object_of_the_replica_by_its_name() -> Result<()> {
+    let schema = "CREATE ROLE a; CREATE TABLE done (id int PRIMARY KEY); GRANT CREATE ON SCHEMA public TO a; \
+         SET ROLE a; CREATE VIEW report AS SELECT 1 AS x; CREATE TABLE excluded (x int); RESET ROLE";
+    let pair = Pair::of(schema, "--exclude public.excluded").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    replica
+        .sql("CREATE TABLE report (x int); CREATE TABLE excluded (x int)")
+        .await?;
+    pair.follow("").await?;
+    for (kind, name) in [("VIEW", "report"), ("TABLE", "excluded")] {
+        source
+            .sql(&format!("SET ROLE a; ALTER {kind} {name} RENAME x TO y"))
+            .await?;
+        pair.until(
+            "halted",
+            &format!("stand-in role pgcapture_as_a: must be owner of table {name}"),
+        )
+        .await?;
+        pair.harness.node.run("replica skip r1").await?;
+        pair.until_applied().await?;
+    }
+    let owners =
+        "SELECT count(*) FROM pg_tables WHERE schemaname = 'public' AND tableowner = 'postgres'";
+    assert_eq!(replica.value(owners).await?, "2");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restricted_languages_functions_and_extensions_stay_usable_on_each_major() -> Result<()> {
+    let schema = "CREATE ROLE a; CREATE TABLE done (id int PRIMARY KEY); GRANT CREATE ON SCHEMA public TO a; \
+         GRANT CREATE ON DATABASE postgres TO a; SET ROLE a; CREATE EXTENSION citext; CREATE TABLE t (id citext PRIMARY KEY); \
+         INSERT INTO t VALUES ('x'); RESET ROLE; GRANT EXECUTE ON FUNCTION pg_read_file(text) TO a";
+    let pair = Pair::of(schema, "").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    pair.follow("").await?;
+    let hardening = "REVOKE USAGE ON LANGUAGE plpgsql FROM public; GRANT USAGE ON LANGUAGE plpgsql TO a; \
+         REVOKE EXECUTE ON FUNCTION md5(text) FROM public; GRANT EXECUTE ON FUNCTION md5(text) TO a; SET ROLE a; \
+         CREATE FUNCTION f() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN 1; END'; CREATE INDEX ON t (md5(id::text)); \
+         ALTER EXTENSION citext UPDATE; RESET ROLE; CREATE FUNCTION g(int) RETURNS int LANGUAGE internal AS 'int4abs'";
+    source.sql(hardening).await?;
+    pair.until_applied().await?;
+    let may_read_files =
+        "SELECT has_function_privilege('pgcapture_as_a', 'pg_read_file(text)', 'EXECUTE')";
+    assert_eq!(replica.value(may_read_files).await?, "f");
+    let owner = "SELECT proowner::regrole FROM pg_proc WHERE proname = 'g'";
+    assert_eq!(replica.value(owner).await?, "pgcapture_as_postgres");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_with_ddl_is_applied_while_the_source_refuses_connections() -> Result<()> {
+    let pair = Pair::of(TWO_OWNERS, ALL_TABLES).await?;
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    pair.follow("").await?;
+    node.run("replica pause r1").await?;
+    pair.until("paused", "").await?;
+    let backlog = "GRANT SELECT ON hr.pay TO eve; SET ROLE eve; ALTER TABLE eve.t ADD w int; INSERT INTO eve.t VALUES (2, 2, 7)";
+    source.sql(backlog).await?;
+    let refuse = "ALTER DATABASE postgres ALLOW_CONNECTIONS false";
+    source.session("template1").await?.sql(refuse).await?;
+    node.run("replica resume r1").await?;
+    replica
+        .until("SELECT sum((to_jsonb(t) ->> 'w')::int) FROM eve.t", "7")
+        .await?;
+    node.until_logged("cannot compare the replica's stand-in roles with the source")
+        .await
+        .map(drop)
 }
 
 /// Lists the tables, routines and schemas with their owners, or with the roles that their owners substitute for.
@@ -107,12 +217,24 @@ async fn assert_equal_owners(pair: &Pair) -> Result<()> {
     pair.replica.until(OWNERS, &expected).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_lagging_replica_uses_the_rights_that_an_author_had_on_each_major() -> Result<()> {
-    let schema = "CREATE ROLE team; CREATE ROLE other; CREATE TABLE done (id int PRIMARY KEY); \
+const TEAMS: &str = "CREATE ROLE team; CREATE ROLE other; CREATE TABLE done (id int PRIMARY KEY); \
          CREATE SCHEMA a AUTHORIZATION team CREATE TABLE t (id int PRIMARY KEY); CREATE SCHEMA omitted AUTHORIZATION other; \
          CREATE SCHEMA b AUTHORIZATION other CREATE TABLE u (id int PRIMARY KEY) CREATE TABLE model (id int PRIMARY KEY)";
-    let pair = Pair::of(schema, "--tables '*.*'").await?;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lagging_replica_uses_the_rights_that_an_author_had_on_each_major() -> Result<()> {
+    replay_after_the_rights_are_gone(&Pair::of(TEAMS, ALL_TABLES).await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_that_may_create_roles_uses_recorded_rights_too_on_each_major() -> Result<()> {
+    match with_managed_replica(TEAMS).await? {
+        Some(pair) => replay_after_the_rights_are_gone(&pair).await,
+        None => Ok(()),
+    }
+}
+
+async fn replay_after_the_rights_are_gone(pair: &Pair) -> Result<()> {
     let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
     pair.follow("").await?;
     assert_eq!(
@@ -136,7 +258,7 @@ async fn a_lagging_replica_uses_the_rights_that_an_author_had_on_each_major() ->
         source.session("postgres").await?.sql(statement).await?;
     }
     node.run("replica resume r1").await?;
-    assert_equal_owners(&pair).await?;
+    assert_equal_owners(pair).await?;
     replica
         .until("SELECT to_regrole('pgcapture_as_brief') IS NULL", "t")
         .await
@@ -150,6 +272,10 @@ async fn rights_that_are_not_recorded_are_read_from_the_source() -> Result<()> {
     let pair = Pair::of(schema, "").await?;
     let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
     pair.follow("").await?;
+    source
+        .sql("SET ROLE b; CREATE FUNCTION who() RETURNS name SECURITY DEFINER RETURN current_user")
+        .await?;
+    pair.until_applied().await?;
     // A replica of release 0.2.0 has no stand-ins.
     node.run("replica pause r1").await?;
     pair.until("paused", "").await?;

@@ -161,7 +161,16 @@ BEGIN
     IF owner_id IS NULL AND is_stand_in THEN
         EXECUTE format('CREATE ROLE %I NOLOGIN', owner_name);
     END IF;
+    IF is_stand_in AND NOT pg_has_role(owner_name, 'USAGE') THEN
+        EXECUTE format('GRANT %I TO CURRENT_USER', owner_name);
+    END IF;
     owner_id := quote_ident(owner_name);
+    IF is_stand_in AND NOT current_setting('is_superuser')::boolean
+        AND NOT has_database_privilege(owner_id, current_database(), 'TEMP')
+    THEN
+        CALL pg_temp.pgcapture_change(format('GRANT TEMP ON DATABASE %I TO %s', current_database(), owner_id),
+            format('REVOKE TEMP ON DATABASE %I FROM %s', current_database(), owner_id));
+    END IF;
     -- Only a role that is not a superuser can be unable to lend this privilege.
     IF EXISTS (
         SELECT FROM pg_tablespace, json_to_recordset(needs) AS n (kind text)
