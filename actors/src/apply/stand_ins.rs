@@ -129,10 +129,16 @@ impl<'a> StandIns<'a> {
         let Some(upstream) = self.options.upstream.as_ref().filter(|_| is_due) else {
             return Ok(false);
         };
-        let (is_compared, delay) = match session.owning_stand_ins().await?.is_empty() {
+        let owners = session.owning_stand_ins().await?;
+        let (is_compared, delay) = match owners.is_empty() {
             true => (false, COMPARISON_INTERVAL),
             false => match upstream.connect().await {
                 Ok(mut source) => {
+                    // A table with code was written before any DDL, so the stand-ins are introduced now.
+                    if owners == [REPLAY_ROLE] && !self.has_begun {
+                        session.give_objects_of(&mut source).await?;
+                        self.has_begun = true;
+                    }
                     self.roles_version = Some(roles_version(&mut source).await?);
                     session.align_stand_ins(&mut source, None).await?;
                     (true, COMPARISON_INTERVAL)

@@ -48,7 +48,7 @@ pub(super) struct InspectedTable {
     pub(super) oid: u32,
     pub(super) exposure: Exposure,
     /// The role that runs the table's code. It is the owner, unless that is a superuser and another
-    /// role controls the code. `None` if the role is the stand-in and does not exist yet.
+    /// role controls the code. `None` if the role is `pgcapture_replay` and does not exist yet.
     owner: Option<u32>,
     owner_name: String,
     /// The owner lacks a privilege on the table or its schema, or is subject to its row security.

@@ -39,8 +39,7 @@ pub enum WriteMode {
     Directly,
     /// As the table's owner.
     AsOwner,
-    /// As the unprivileged role that substitutes for the source's owners. The table must be
-    /// transferred to that role first.
+    /// As an unprivileged role, to which the table must be transferred first.
     AsStandIn,
     /// As the session's role, because the session cannot act as the owner.
     Unguarded,

@@ -17,7 +17,7 @@ found (relid, default_of, authors) AS MATERIALIZED (
     $unsafe
 ),
 -- The code of a superuser's table runs as the role that controls it. If there are several, none may get the rights of
--- another, so it runs as the stand-in. Without the source's owners, the session's own tables go to the stand-in instead.
+-- another, so it runs as pgcapture_replay. Without the source's owners, the session's own tables go to that role instead.
 delegates AS (
     SELECT relid, CASE count(DISTINCT authors[1]) WHEN 1 THEN pg_get_userbyid(min(authors[1])) ELSE $stand_in END AS role_name
     FROM found INNER JOIN subjects AS s ON s.oid = relid INNER JOIN pg_roles AS o ON o.oid = s.relowner

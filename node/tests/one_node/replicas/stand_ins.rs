@@ -79,7 +79,10 @@ async fn code_has_only_the_privileges_of_its_role(pair: &Pair) -> Result<()> {
     assert_eq!(reports_since(replica, 0), ["check can {}"], "initial copy");
     let ddl = "SET ROLE eve; CREATE VIEW eve.v AS TABLE hr.pay; ALTER TABLE eve.t ADD CHECK (id <> 1 OR eve.report('DDL') > 0)";
     assert_eq!(reports(pair, ddl).await?, ["DDL can {}"]);
-    let error = format!("{:#}", replica.sql("TABLE eve.v").await.unwrap_err());
+    let error = format!(
+        "{:#}",
+        replica.sql("TABLE eve.v").await.expect_err("a query")
+    );
     assert!(error.contains("permission denied for table pay"), "{error}");
 
     source.sql("GRANT SELECT ON hr.pay TO eve").await?;
@@ -264,28 +267,51 @@ async fn replay_after_the_rights_are_gone(pair: &Pair) -> Result<()> {
         .await
 }
 
+/// Makes the replica like one of release 0.2.0, whose role owns everything.
+async fn remove_stand_ins(pair: &Pair) -> Result<()> {
+    let (replica, node) = (&pair.replica, &pair.harness.node);
+    node.run("replica pause r1").await?;
+    pair.until("paused", "").await?;
+    let roles = "SELECT string_agg(rolname, ', ') FROM pg_roles WHERE rolname LIKE 'pgcapture%'";
+    let roles = replica.value(roles).await?;
+    replica
+        .sql(&format!(
+            "REASSIGN OWNED BY {roles} TO postgres; DROP OWNED BY {roles}; DROP ROLE {roles}"
+        ))
+        .await?;
+    node.run("replica resume r1").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_to_a_table_with_code_introduces_stand_ins_for_all_objects() -> Result<()> {
+    let pair = Pair::of(TWO_OWNERS, ALL_TABLES).await?;
+    pair.follow("").await?;
+    pair.harness
+        .server
+        .sql("SET ROLE eve; CREATE FUNCTION eve.unused() RETURNS int RETURN 1")
+        .await?;
+    pair.until_applied().await?;
+    remove_stand_ins(&pair).await?;
+    assert_eq!(
+        reports(&pair, "INSERT INTO eve.t VALUES (2)").await?,
+        ["check can {}"]
+    );
+    assert_equal_owners(&pair).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn rights_that_are_not_recorded_are_read_from_the_source() -> Result<()> {
     let schema = "CREATE ROLE a; CREATE ROLE b; CREATE TABLE done (id int PRIMARY KEY); GRANT CREATE ON SCHEMA public TO a, b; \
          SET ROLE b; CREATE TABLE limits (id int PRIMARY KEY); INSERT INTO limits VALUES (9); \
          SET ROLE a; CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); RESET ROLE";
     let pair = Pair::of(schema, "").await?;
-    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    let source = &pair.harness.server;
     pair.follow("").await?;
     source
         .sql("SET ROLE b; CREATE FUNCTION who() RETURNS name SECURITY DEFINER RETURN current_user")
         .await?;
     pair.until_applied().await?;
-    // A replica of release 0.2.0 has no stand-ins.
-    node.run("replica pause r1").await?;
-    pair.until("paused", "").await?;
-    let roles = "pgcapture_as_a, pgcapture_as_b, pgcapture_as_postgres, pgcapture_stand_ins, pgcapture_replay";
-    replica
-        .sql(&format!(
-            "REASSIGN OWNED BY {roles} TO postgres; DROP OWNED BY {roles}; DROP ROLE {roles}"
-        ))
-        .await?;
-    node.run("replica resume r1").await?;
+    remove_stand_ins(&pair).await?;
     for statement in [
         "SET ROLE a; ALTER TABLE t ADD v int; ALTER TABLE t RENAME TO u",
         // Neither the new membership nor the function's use of `limits` is recorded.
