@@ -111,7 +111,7 @@ pub async fn copy(
         }
     };
     target
-        .transfer_to_stand_ins(&mut source, &plan, is_guarded)
+        .transfer_to_stand_ins(id, &mut source, &plan, is_guarded)
         .await?;
     let pieces = cut(&sizes, options.piece_bytes);
     let missing = target

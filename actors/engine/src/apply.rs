@@ -13,6 +13,7 @@
 //! - [`renames`] remembers the renames that replayed DDL may need undone.
 //! - [`role_clause`] decides which routines may be defined with a `SET role` clause.
 //! - [`stand_ins`] decides the rights of the roles that substitute for the source's roles.
+//! - [`stand_in_schedule`] decides when those rights are compared with the source's.
 //! - [`superusers`] decides which roles may act as the replica's superusers.
 //! - [`muting`] disables the triggers that must not fire.
 //! - [`conflict`] resolves changes that conflict with the replica.
@@ -51,6 +52,7 @@ pub mod owner_clauses;
 pub mod partial_schema;
 pub mod renames;
 pub mod role_clause;
+pub mod stand_in_schedule;
 pub mod stand_ins;
 pub mod superusers;
 

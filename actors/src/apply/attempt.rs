@@ -170,6 +170,7 @@ impl Attempt<'_> {
             self.writer.has_stale = session.has_stale().await?;
         }
         if !self.writer.options.has_owners && self.writer.session.can_use_stand_ins().await? {
+            self.writer.session.prepare_handovers().await?;
             self.writer.stand_ins = Some(StandIns::new(self.writer.options));
         }
         self.writer.skips = skips;
@@ -304,9 +305,7 @@ impl Attempt<'_> {
                 }
                 if let Some((_, refill)) = self.refill.take_if(|(from, _)| *from <= at.lsn) {
                     self.commit().await?;
-                    Box::pin(self.writer.session.refill(refill)).await?;
-                    self.writer.session.deallocate_prepared().await?;
-                    self.writer.forget_tables();
+                    Box::pin(self.writer.recopy(refill)).await?;
                 }
                 self.schema.reset();
                 self.writer.is_row_by_row = self.row_by_row_until.is_some_and(|until| at <= until);

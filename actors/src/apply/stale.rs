@@ -205,4 +205,17 @@ impl Writer<'_> {
         let refill = Box::pin(Refill::take(&config, &upstream.publication())).await?;
         Ok(Some((upstream.position(refill.at()), refill)))
     }
+
+    /// Replaces the rows of the stale tables. Every transaction before the snapshot must be committed, and none may be open.
+    pub(super) async fn recopy(&mut self, refill: Refill) -> Result<(), Abort> {
+        // The code in these tables and in their views must not use a privilege that the source has revoked.
+        if let Some(stand_ins) = &mut self.stand_ins {
+            stand_ins.schedule.make_due();
+        }
+        self.refresh_stand_ins().await?;
+        self.session.refill(refill).await?;
+        self.session.deallocate_prepared().await?;
+        self.forget_tables();
+        Ok(())
+    }
 }

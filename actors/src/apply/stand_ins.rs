@@ -2,12 +2,13 @@
 //!
 //! [`pgcapture_engine::apply::stand_ins`] explains what they are.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use pgcapture_engine::{
     apply::{
         effects::Effects,
-        stand_ins::{REPLAY_ROLE, Setup, Urgency, altered_tables, stand_in},
+        stand_in_schedule::{Comparison, Schedule, Urgency},
+        stand_ins::{Setup, altered_tables, stand_in},
     },
     dump::TableName,
 };
@@ -15,106 +16,68 @@ use tracing::warn;
 
 use super::ApplyOptions;
 use crate::postgres::{
-    PgError,
+    Connection, PgError,
     apply::{Claim, Session},
     catalog::published_names,
     stand_ins::{memberships, roles_version},
 };
 
-/// The interval between comparisons. Only the next DDL statement reports a change of roles and memberships.
-const COMPARISON_INTERVAL: Duration = Duration::from_mins(5);
-/// The delay after a `GRANT`, so that a series of them needs few comparisons.
-const GRANT_DELAY: Duration = Duration::from_secs(2);
-/// The delay after the source was unreachable.
-const RETRY_DELAY: Duration = Duration::from_secs(30);
-
 /// The state of one applier session. The methods that take the session require that it has no pending results.
 pub(super) struct StandIns<'a> {
     options: &'a ApplyOptions,
-    /// Stand-ins own objects of the replica, or were given all that they could get.
-    has_begun: bool,
-    /// A statement that was recorded with this version of the source's roles needs no comparison.
-    roles_version: Option<i64>,
-    /// The version of the statement that is about to run.
-    statement_version: Option<i64>,
-    /// When to compare the stand-ins with the source's roles.
-    compare_at: Instant,
-    /// DDL since the last comparison may have changed the privileges that a table's code needs.
-    may_lack_privileges: bool,
-    /// Nothing was committed since the last error, which a missing privilege may have caused.
-    pub(super) is_retrying: bool,
+    started_at: Instant,
+    pub(super) schedule: Schedule,
+    /// Caches a positive answer of [`Session::has_handed_over`].
+    has_handed_over: bool,
 }
 
 impl<'a> StandIns<'a> {
     pub(super) fn new(options: &'a ApplyOptions) -> Self {
         Self {
             options,
-            has_begun: false,
-            roles_version: None,
-            statement_version: None,
-            compare_at: Instant::now(),
-            may_lack_privileges: false,
-            is_retrying: true,
+            started_at: Instant::now(),
+            schedule: Schedule::default(),
+            has_handed_over: false,
         }
     }
 
-    /// Notes a replayed statement. `urgency` is `None` if it has changed no privilege explicitly.
+    /// See [`Schedule::after_ddl`].
     pub(super) fn after_ddl(&mut self, urgency: Option<Urgency>) {
-        self.may_lack_privileges |= urgency.is_some() || self.is_retrying;
-        let delay = match urgency {
-            Some(Urgency::Immediate) => Duration::ZERO,
-            Some(Urgency::Soon) => GRANT_DELAY,
-            None => return,
-        };
-        self.compare_at = self.compare_at.min(Instant::now() + delay);
+        self.schedule.after_ddl(urgency, self.started_at.elapsed());
     }
 
-    /// Notes that a table's code is about to run.
-    pub(super) fn before_code(&mut self) {
-        if std::mem::take(&mut self.may_lack_privileges) {
-            self.compare_at = Instant::now();
+    /// Returns whether the replica's role still owns the replicated objects, as on a replica of release 0.2.0.
+    ///
+    /// Such a replica has no record of which objects came from the source. They are therefore matched by name, but only once: a
+    /// role could otherwise claim one of the replica's own objects at any time.
+    async fn needs_handover(&mut self, session: &mut Session) -> Result<bool, PgError> {
+        if !self.has_handed_over {
+            self.has_handed_over = session.has_handed_over(&self.options.id).await?;
         }
+        Ok(!self.has_handed_over)
     }
 
     /// Prepares for a statement that is not a `GRANT` or the like. [`Self::refresh`] must follow.
-    ///
-    /// A replica without stand-ins, such as one of release 0.2.0, has no record of which objects came from the source. They
-    /// are therefore matched by name, but only this once: a role could otherwise claim one of the replica's own objects.
     pub(super) async fn before_ddl(
         &mut self,
         session: &mut Session,
         tag: &str,
         effects: Option<&Effects>,
     ) -> Result<(), PgError> {
-        if !self.has_begun
-            && session
-                .owning_stand_ins()
-                .await?
-                .iter()
-                .all(|it| it == REPLAY_ROLE)
-            && let Some(upstream) = &self.options.upstream
+        if let Some(upstream) = &self.options.upstream
+            && self.needs_handover(session).await?
         {
-            session
-                .give_objects_of(&mut upstream.connect().await?)
-                .await?;
+            let mut source = upstream.connect().await?;
+            session.hand_over(&self.options.id, &mut source).await?;
             // The source may have renamed or dropped these since.
             let tables = effects.map(|it| altered_tables(tag, it));
             session
                 .transfer_to_replay_role(&tables.unwrap_or_default())
                 .await?;
-            self.compare_at = Instant::now();
+            self.schedule.make_due();
         }
-        self.has_begun = true;
-        if tag == "CREATE MATERIALIZED VIEW" {
-            self.before_code();
-        }
-        self.statement_version = effects.and_then(|it| it.rights.roles_version);
-        if self
-            .statement_version
-            .is_some_and(|it| Some(it) != self.roles_version)
-        {
-            self.compare_at = Instant::now();
-        }
+        let roles_version = effects.and_then(|it| it.rights.roles_version);
+        self.schedule.before_ddl(tag, roles_version);
         Ok(())
     }
 
@@ -124,37 +87,38 @@ impl<'a> StandIns<'a> {
     /// The replica must be able to apply its remaining changes while the source is down, so the stand-ins then stay as
     /// they are.
     pub(super) async fn refresh(&mut self, session: &mut Session) -> Result<bool, PgError> {
-        let statement_version = self.statement_version.take();
-        let is_due = self.compare_at <= Instant::now();
+        let is_due = self.schedule.is_due(self.started_at.elapsed());
         let Some(upstream) = self.options.upstream.as_ref().filter(|_| is_due) else {
             return Ok(false);
         };
-        let owners = session.owning_stand_ins().await?;
-        let (is_compared, delay) = match owners.is_empty() {
-            true => (false, COMPARISON_INTERVAL),
+        let comparison = match session.owning_stand_ins().await?.is_empty() {
+            true => Comparison::NotNeeded,
             false => match upstream.connect().await {
-                Ok(mut source) => {
-                    // A table with code was written before any DDL, so the stand-ins are introduced now.
-                    if owners == [REPLAY_ROLE] && !self.has_begun {
-                        session.give_objects_of(&mut source).await?;
-                        self.has_begun = true;
-                    }
-                    self.roles_version = Some(roles_version(&mut source).await?);
-                    session.align_stand_ins(&mut source, None).await?;
-                    (true, COMPARISON_INTERVAL)
-                }
+                Ok(mut source) => self.compare(session, &mut source).await?,
                 Err(error) => {
                     let log = self.options.id.as_str();
                     warn!(log, %error, "cannot compare the replica's stand-in roles with the source");
-                    (false, RETRY_DELAY)
+                    Comparison::SourceUnreachable
                 }
             },
         };
-        self.compare_at = Instant::now() + delay;
-        self.may_lack_privileges = false;
-        // A lagging replica cannot get closer to the statement's version by comparing again.
-        self.roles_version = statement_version.or(self.roles_version);
-        Ok(is_compared)
+        self.schedule
+            .after_comparison(comparison, self.started_at.elapsed());
+        Ok(matches!(comparison, Comparison::Done { .. }))
+    }
+
+    async fn compare(
+        &mut self,
+        session: &mut Session,
+        source: &mut Connection,
+    ) -> Result<Comparison, PgError> {
+        // A table with code may have been written before any DDL.
+        if self.needs_handover(session).await? {
+            session.hand_over(&self.options.id, source).await?;
+        }
+        let roles_version = roles_version(source).await?;
+        session.align_stand_ins(source, None).await?;
+        Ok(Comparison::Done { roles_version })
     }
 
     /// Gives an author's stand-in the rights that the author now has on the source, for a statement whose recorded rights are
@@ -182,7 +146,6 @@ impl<'a> StandIns<'a> {
             stand_ins: &setup.roles,
             relations: tables.unwrap_or_default(),
         };
-        self.roles_version = Some(roles_version(&mut source).await?);
         session.align_stand_ins(&mut source, Some(&claim)).await?;
         setup
             .memberships

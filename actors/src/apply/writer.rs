@@ -13,7 +13,8 @@ use pgcapture_engine::{
         owner_notices::OwnerNotices,
         planner::{AddOutcome, Planner},
         renames::Renames,
-        stand_ins::{Setup, Urgency},
+        stand_in_schedule::Urgency,
+        stand_ins::Setup,
     },
     checkpoint::Checkpoint,
     codes::source,
@@ -202,7 +203,7 @@ impl<'a> Writer<'a> {
             // The table's code must run with its owner's current privileges. A comparison invalidates the guard.
             let has_code = table.as_ref().is_some_and(|it| it.guard.is_some());
             if let Some(stand_ins) = self.stand_ins.as_mut().filter(|_| has_code) {
-                stand_ins.before_code();
+                stand_ins.schedule.before_code();
             }
             if !has_code || !self.refresh_stand_ins().await? {
                 self.planner.register_table(schema, name, table);
@@ -267,7 +268,7 @@ impl<'a> Writer<'a> {
         self.is_open = false;
         self.position = position;
         if let Some(stand_ins) = &mut self.stand_ins {
-            stand_ins.is_retrying = false;
+            stand_ins.schedule.after_commit();
         }
         let (checkpoint, commit_time) = (self.position.checkpoint, self.position.commit_time);
         let change_count = std::mem::take(&mut self.change_count);

@@ -6,14 +6,14 @@ use std::collections::{BTreeSet, HashMap};
 use pgcapture_engine::apply::{
     effects::{OwnedObject, Privilege},
     stand_ins::{
-        GROUP, NAME_PATTERN, REPLAY_ROLE, Securable, Setup, owner_changes, privilege_changes,
-        stand_in,
+        GROUP, NAME_PATTERN, REPLAY_ROLE, Roles, Securable, Setup, owner_changes,
+        privilege_changes, stand_in,
     },
 };
 use serde_json::json;
 
 use super::{
-    Connection, PgError, Row,
+    Connection, PgError,
     ddl::{OWNED, PRIVILEGES, ROLES_VERSION, SECURABLES},
     quote_ident, quote_literal,
 };
@@ -24,10 +24,14 @@ const USABLE: &str = include_str!("stand_ins/usable.sql");
 /// Selects the OIDs of the stand-ins. `$1` is [`NAME_PATTERN`].
 pub(super) const STAND_INS: &str = "SELECT oid FROM pg_roles WHERE rolname ~ $1";
 
-/// Selects the rows of `pg_shdepend` that tie the role `r` to this database.
-const TIES: &str = "SELECT FROM pg_shdepend, pg_database d WHERE datname = current_database() \
-     AND refclassid = 'pg_authid'::regclass AND refobjid = r.oid \
-     AND (dbid = d.oid OR classid = d.tableoid AND objid = d.oid)";
+/// Tells whether a stand-in may get the object `o` of [`OWNED`]. `i` is its row of `pg_identify_object()`.
+pub(super) const IS_TRANSFERABLE: &str = "is_alterable AND keyword NOT IN ('LANGUAGE', 'FOREIGN DATA WRAPPER', 'SERVER') \
+     AND coalesce(i.schema, i.identity) !~ '^(pg_|pgcapture$)' AND i.identity <> 'public' \
+     AND NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = o.classid AND d.objid = o.objid AND deptype = 'e')";
+
+/// Lists the change logs whose replicated objects were given to stand-ins.
+pub(super) const CREATE_HANDOVERS: &str =
+    "CREATE TABLE IF NOT EXISTS pgcapture.handovers (source text PRIMARY KEY)";
 
 /// The identity of a row of [`SECURABLES`], as in [`PRIVILEGES`].
 const IDENTITY: &str =
@@ -35,7 +39,15 @@ const IDENTITY: &str =
 
 /// Returns whether the role of this session on a replica can have stand-ins.
 pub(super) async fn are_usable(replica: &mut Connection) -> Result<bool, PgError> {
-    replica.query_value(USABLE, &[]).await
+    replica
+        .query_value(USABLE, &[&NAME_PATTERN, &REPLAY_ROLE, &GROUP])
+        .await
+}
+
+/// Returns the statement that adds change log `id` to [`CREATE_HANDOVERS`].
+pub(super) fn record_handover_sql(id: &str) -> String {
+    let id = quote_literal(id);
+    format!("INSERT INTO pgcapture.handovers VALUES ({id}) ON CONFLICT DO NOTHING")
 }
 
 /// Returns the statement that creates the roles and schemas of `setup`.
@@ -82,19 +94,18 @@ pub(super) fn transfer_sql(objects: &[OwnedObject]) -> Vec<String> {
 pub(super) async fn owners(replica: &mut Connection) -> Result<Vec<String>, PgError> {
     let sql = format!(
         "SELECT rolname FROM pg_roles r WHERE (oid IN ({STAND_INS}) OR rolname = $2::name) \
-         AND EXISTS ({TIES} AND deptype = 'o')"
+         AND EXISTS (SELECT FROM pg_shdepend JOIN pg_database d ON d.oid = dbid WHERE datname = current_database() \
+          AND refclassid = 'pg_authid'::regclass AND refobjid = r.oid AND deptype = 'o')"
     );
     replica
         .query_column(&sql, &[&NAME_PATTERN, &REPLAY_ROLE])
         .await
 }
 
-/// Returns the source's roles by the names of their stand-ins.
-async fn source_roles(source: &mut Connection) -> Result<HashMap<String, String>, PgError> {
-    let roles: Vec<String> = source
+pub(super) async fn role_names(source: &mut Connection) -> Result<Vec<String>, PgError> {
+    source
         .query_column("SELECT rolname FROM pg_roles", &[])
-        .await?;
-    Ok(roles.into_iter().map(|it| (stand_in(&it), it)).collect())
+        .await
 }
 
 /// Returns a role of the source and the roles whose privileges it has, or nothing if it does not exist. It also returns
@@ -121,17 +132,14 @@ pub(crate) async fn roles_version(source: &mut Connection) -> Result<i64, PgErro
     source.query_value(ROLES_VERSION, &[]).await
 }
 
-/// Lists the objects of some roles, or of all, that a stand-in can own. The `version` of each is its OID.
+/// Lists the objects of some roles, or of all, that a stand-in can own.
 pub(super) async fn owned_objects(
     connection: &mut Connection,
     owners: Option<&[String]>,
 ) -> Result<Vec<OwnedObject>, PgError> {
     let sql = format!(
-        "SELECT keyword, identity, schema, rolname, objid::text AS id FROM (\n{OWNED}\n) owned JOIN pg_roles r ON r.oid = owner_id, \
-         pg_identify_object(classid, objid, 0) WHERE is_alterable AND identity IS NOT NULL AND ($1 OR rolname = ANY ($2)) \
-         AND keyword NOT IN ('LANGUAGE', 'FOREIGN DATA WRAPPER', 'SERVER') \
-         AND coalesce(schema, identity) !~ '^(pg_|pgcapture$)' AND identity <> 'public' \
-         AND NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = owned.classid AND d.objid = owned.objid AND deptype = 'e')"
+        "SELECT keyword, identity, schema, rolname, objid FROM (\n{OWNED}\n) o JOIN pg_roles r ON r.oid = owner_id, \
+         pg_identify_object(classid, objid, 0) i WHERE ($1 OR rolname = ANY ($2)) AND {IS_TRANSFERABLE}"
     );
     let (is_all, owners) = (owners.is_none(), owners.unwrap_or_default());
     let rows = connection.query(&sql, &[&is_all, &owners]).await?;
@@ -141,7 +149,7 @@ pub(super) async fn owned_objects(
             identity: row.get("identity")?,
             schema: row.get("schema")?,
             owner: row.get("rolname")?,
-            version: row.get("id")?,
+            oid: row.get("objid")?,
             ..OwnedObject::default()
         })
     });
@@ -149,15 +157,16 @@ pub(super) async fn owned_objects(
 }
 
 /// Returns the statements that give objects to the stand-ins of their owners on the source. [`owner_changes`] explains
-/// `claimants`.
+/// `claimants`, and `source_roles` is the result of [`role_names`].
 pub(super) async fn align_owners_sql(
     source: &mut Connection,
     replica: &mut Connection,
+    source_roles: &[String],
     claimants: &[String],
 ) -> Result<Vec<String>, PgError> {
-    let roles = source_roles(source).await?;
+    let with_role = BTreeSet::from_iter(source_roles.iter().map(|it| stand_in(it)));
     let mut doubtful = owners(replica).await?;
-    doubtful.retain(|it| it == REPLAY_ROLE || !claimants.is_empty() && !roles.contains_key(it));
+    doubtful.retain(|it| it == REPLAY_ROLE || !claimants.is_empty() && !with_role.contains(it));
     if doubtful.is_empty() {
         return Ok(Vec::new());
     }
@@ -216,8 +225,9 @@ pub(super) async fn securables(
 }
 
 /// What the source has for some of the replica's objects.
+#[derive(Default)]
 struct SourcePrivileges {
-    /// The stand-in of each object's owner, by the object's kind and identity.
+    /// Each object's owner, by the object's kind and identity.
     owners: HashMap<(String, String), String>,
     /// The privileges that stand-ins get.
     wanted: Vec<Privilege>,
@@ -228,40 +238,34 @@ async fn source_privileges(
     objects: &[Securable],
     roles: &[&str],
 ) -> Result<SourcePrivileges, PgError> {
-    let subjects = format!(
+    // A row without a privilege names the object's owner.
+    let sql = format!(
         "WITH subjects AS MATERIALIZED (SELECT * FROM (\n{SECURABLES}\n) s \
-         WHERE (kind, {IDENTITY}) IN (SELECT * FROM unnest($1::text[], $2::text[])))"
+          WHERE (kind, {IDENTITY}) IN (SELECT * FROM unnest($1::text[], $2::text[]))), \
+         holders AS (SELECT oid AS role_id FROM pg_roles WHERE rolname = ANY ($3::name[])) \
+         SELECT * FROM ((\n{PRIVILEGES}\n) \
+          UNION ALL SELECT pg_get_userbyid(owner_id), kind, name, NULL, {IDENTITY} FROM subjects) p WHERE identity IS NOT NULL"
     );
     let keys = objects
         .iter()
         .map(|it| (it.kind.as_str(), it.identity.as_str()));
     let (kinds, identities): (Vec<_>, Vec<_>) = keys.unzip();
-    let sql = format!(
-        "{subjects} SELECT * FROM (SELECT kind, {IDENTITY} AS identity, pg_get_userbyid(owner_id) AS owner FROM subjects) s \
-         WHERE identity IS NOT NULL"
-    );
-    let owner = |row: &Row| {
-        let key = (row.get("kind")?, row.get("identity")?);
-        Ok((key, stand_in(&row.get::<String>("owner")?)))
-    };
-    let rows = source.query(&sql, &[&kinds, &identities]).await?;
-    let owners = rows.iter().map(owner).collect::<Result<_, PgError>>()?;
-    let sql = format!(
-        "{subjects}, holders AS (SELECT oid AS role_id FROM pg_roles WHERE rolname = ANY ($3::name[])) \
-         SELECT * FROM (\n{PRIVILEGES}\n) p WHERE identity IS NOT NULL"
-    );
-    let privilege = |row: &Row| {
-        Ok(Privilege {
-            role: stand_in(&row.get::<String>("role")?),
-            kind: row.get("kind")?,
-            name: row.get("name")?,
-            identity: row.get("identity")?,
-            privilege: row.get("privilege")?,
-        })
-    };
-    let rows = source.query(&sql, &[&kinds, &identities, &roles]).await?;
-    let wanted = rows.iter().map(privilege).collect::<Result<_, PgError>>()?;
-    Ok(SourcePrivileges { owners, wanted })
+    let mut found = SourcePrivileges::default();
+    for row in source.query(&sql, &[&kinds, &identities, &roles]).await? {
+        let role: String = row.get("role")?;
+        let (kind, identity) = (row.get("kind")?, row.get("identity")?);
+        match row.get("privilege")? {
+            Some(privilege) => found.wanted.push(Privilege {
+                role: stand_in(&role),
+                kind,
+                name: row.get("name")?,
+                identity,
+                privilege,
+            }),
+            None => drop(found.owners.insert((kind, identity), role)),
+        }
+    }
+    Ok(found)
 }
 
 /// Returns the statements that give stand-ins the privileges that their roles now have on the source. Only those that own an
@@ -269,31 +273,28 @@ async fn source_privileges(
 pub(super) async fn align_privileges_sql(
     source: &mut Connection,
     replica: &mut Connection,
+    source_roles: Vec<String>,
     authors: &[String],
 ) -> Result<Vec<String>, PgError> {
-    let roles = source_roles(source).await?;
-    let mut active = BTreeSet::from_iter(owners(replica).await?);
-    active.extend(authors.iter().cloned());
-    let holders = Vec::from_iter(active.iter().filter_map(|it| Some(roles.get(it)?.as_str())));
+    let active = owners(replica).await?.into_iter().chain(authors.to_vec());
+    let roles = Roles::new(source_roles, active);
     let objects = securables(replica, None).await?;
-    let SourcePrivileges { owners, wanted } = source_privileges(source, &objects, &holders).await?;
-    // The replica may lag behind a change of an object's name or owner, or behind the removal of a role.
-    let is_known = |object: &Securable, role: &str| {
+    let SourcePrivileges { owners, wanted } =
+        source_privileges(source, &objects, &roles.holders()).await?;
+    let may_revoke = |object: &Securable, grantee: &str| {
         let owner = owners.get(&(object.kind.clone(), object.identity.clone()));
-        let is_comparable =
-            |owner| owner != role || matches!(object.kind.as_str(), "SCHEMA" | "DATABASE");
-        !active.contains(role) || roles.contains_key(role) && owner.is_some_and(is_comparable)
+        roles.may_revoke(object, grantee, owner.map(String::as_str))
     };
     let mut statements = vec![prepare_sql(&Setup {
         roles: authors.to_vec(),
         ..Setup::default()
     })];
-    statements.extend(privilege_changes(&objects, &wanted, is_known));
+    statements.extend(privilege_changes(&objects, &wanted, may_revoke));
     let sql = format!(
         "SELECT rolname FROM pg_roles r WHERE oid IN ({STAND_INS}) AND pg_has_role(oid, 'USAGE')"
     );
     let mut retired: Vec<String> = replica.query_column(&sql, &[&NAME_PATTERN]).await?;
-    retired.retain(|it| !active.contains(it) && !roles.contains_key(it));
+    retired.retain(|it| roles.is_retired(it));
     statements.extend(retired.iter().map(|it| drop_if_unused_sql(it)));
     Ok(statements)
 }

@@ -184,6 +184,9 @@ pub struct OwnedObject {
     /// Its schema as written in SQL, if it has one. Notices omit it.
     pub schema: Option<String>,
     pub owner: String,
+    /// Notices omit it.
+    #[serde(skip)]
+    pub oid: u32,
     /// Identifies the source transaction that last changed the object.
     #[serde(default)]
     pub version: String,

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    ddl::{Context, words},
+    ddl::Context,
     effects::{Effects, Object, OwnedObject, Privilege},
     owner_clauses::{named_owners, replace_owners},
 };
@@ -166,15 +166,15 @@ pub fn owner_changes(
     changes.collect()
 }
 
-/// Returns the objects of `after` that `before` lacks, with `owner` as their owner. An object's `version` must be its OID.
+/// Returns the objects of `after` that `before` lacks, with `owner` as their owner.
 #[must_use]
 pub fn new_objects(
     before: &[OwnedObject],
     mut after: Vec<OwnedObject>,
     owner: &str,
 ) -> Vec<OwnedObject> {
-    let known = BTreeSet::from_iter(before.iter().map(|it| (&it.keyword, &it.version)));
-    after.retain(|it| !known.contains(&(&it.keyword, &it.version)));
+    let known = BTreeSet::from_iter(before.iter().map(|it| (&it.keyword, it.oid)));
+    after.retain(|it| !known.contains(&(&it.keyword, it.oid)));
     for object in &mut after {
         owner.clone_into(&mut object.owner);
     }
@@ -196,12 +196,64 @@ pub struct Securable {
     pub grants: Vec<(String, String)>,
 }
 
+/// The source's roles and the replica's stand-ins during one comparison of privileges.
+#[derive(Debug)]
+pub struct Roles {
+    /// The source's roles by the names of their stand-ins.
+    on_source: HashMap<String, String>,
+    /// The stand-ins that can run code, because they own an object or are about to run a statement.
+    active: BTreeSet<String>,
+}
+
+impl Roles {
+    pub fn new(
+        on_source: impl IntoIterator<Item = String>,
+        active: impl IntoIterator<Item = String>,
+    ) -> Self {
+        let on_source = on_source.into_iter().map(|it| (stand_in(&it), it));
+        Self {
+            on_source: on_source.collect(),
+            active: active.into_iter().collect(),
+        }
+    }
+
+    /// Returns the source's roles whose privileges the replica needs.
+    #[must_use]
+    pub fn holders(&self) -> Vec<&str> {
+        let roles = self.active.iter().filter_map(|it| self.on_source.get(it));
+        roles.map(String::as_str).collect()
+    }
+
+    /// Returns whether the stand-in `grantee` loses a privilege that the source does not list. `source_owner` owns the source's
+    /// object of the same name.
+    ///
+    /// The replica may lag behind a change of an object's name or owner, or behind the removal of a role.
+    #[must_use]
+    pub fn may_revoke(
+        &self,
+        object: &Securable,
+        grantee: &str,
+        source_owner: Option<&str>,
+    ) -> bool {
+        let lists_owner = matches!(object.kind.as_str(), "SCHEMA" | "DATABASE");
+        let compared = self.on_source.get(grantee).zip(source_owner);
+        !self.active.contains(grantee)
+            || compared.is_some_and(|(role, owner)| role != owner || lists_owner)
+    }
+
+    /// Returns whether the replica no longer needs a stand-in.
+    #[must_use]
+    pub fn is_retired(&self, name: &str) -> bool {
+        !self.active.contains(name) && !self.on_source.contains_key(name)
+    }
+}
+
 /// Returns the statements that give stand-ins the `wanted` privileges. They also revoke each other grant for which
-/// `is_known` returns true, given its object and its role.
+/// `may_revoke` returns true, given its object and its role.
 pub fn privilege_changes(
     objects: &[Securable],
     wanted: &[Privilege],
-    is_known: impl Fn(&Securable, &str) -> bool,
+    may_revoke: impl Fn(&Securable, &str) -> bool,
 ) -> Vec<String> {
     let mut by_object: HashMap<_, BTreeSet<_>> = HashMap::new();
     for it in wanted {
@@ -217,7 +269,7 @@ pub fn privilege_changes(
         let held = BTreeSet::from_iter(object.grants.iter().map(|(role, it)| (role, it)));
         let surplus = held
             .difference(&wanted)
-            .filter(|(role, _)| is_known(object, role));
+            .filter(|(role, _)| may_revoke(object, role));
         let changes = surplus.map(|it| (("REVOKE", "FROM", it.0), it.1));
         let changes = changes.chain(
             wanted
@@ -251,31 +303,6 @@ pub fn altered_tables(tag: &str, effects: &Effects) -> Vec<TableName> {
         .iter()
         .filter(|it| !is_new && !it.is_uncapturable);
     objects.filter_map(Object::relation).collect()
-}
-
-/// How soon the stand-ins must be compared with the source after a statement.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Urgency {
-    /// Before any code runs.
-    Immediate,
-    /// Before a table's code runs or a materialized view is filled, and soon enough for the readers of views.
-    Soon,
-}
-
-/// Returns `None` for a statement that does not change privileges.
-#[must_use]
-pub fn urgency(tag: &str, sql: &str) -> Option<Urgency> {
-    let restricts_rows = || {
-        words(sql, usize::MAX)
-            .windows(2)
-            .any(|it| it == ["LEVEL", "SECURITY"])
-    };
-    match tag {
-        "REVOKE" | "DROP OWNED" => Some(Urgency::Immediate),
-        "ALTER TABLE" if restricts_rows() => Some(Urgency::Immediate),
-        "GRANT" => Some(Urgency::Soon),
-        _ => (!named_owners(sql).is_empty()).then_some(Urgency::Soon),
-    }
 }
 
 #[cfg(test)]
@@ -367,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_is_revoked_only_if_the_source_is_known_to_lack_it() {
+    fn a_grant_is_revoked_only_if_the_source_may_revoke_to_lack_it() {
         let table = [Securable {
             kind: "TABLE".to_owned(),
             identity: "s.t".to_owned(),
@@ -395,11 +422,35 @@ mod tests {
         );
     }
 
+    /// The role `app` exists on the source and `gone` does not. The stand-ins of both own objects.
+    fn roles() -> Roles {
+        let on_source = ["app", "idle"].map(str::to_owned);
+        Roles::new(on_source, ["app", "gone"].map(stand_in))
+    }
+
     #[test]
-    fn a_lost_privilege_is_more_urgent_than_a_new_one() {
-        let alter = |action| urgency("ALTER TABLE", &format!("ALTER TABLE t {action}"));
-        assert_eq!(alter("enable row level security"), Some(Urgency::Immediate));
-        assert_eq!(alter("OWNER TO a"), Some(Urgency::Soon));
-        assert_eq!(alter("ADD v int"), None);
+    fn a_lagging_replica_keeps_the_grants_that_the_source_cannot_confirm() {
+        let object = |kind: &str| Securable {
+            kind: kind.to_owned(),
+            ..Securable::default()
+        };
+        let may_revoke = |kind, role, owner: Option<&str>| {
+            roles().may_revoke(&object(kind), &stand_in(role), owner)
+        };
+        assert!(may_revoke("TABLE", "app", Some("other")));
+        // The object was renamed, the role has become its owner, or the role was dropped.
+        assert!(!may_revoke("TABLE", "app", None));
+        assert!(!may_revoke("TABLE", "app", Some("app")));
+        assert!(!may_revoke("TABLE", "gone", Some("other")));
+        // The source lists an owner's privileges on its schema.
+        assert!(may_revoke("SCHEMA", "app", Some("app")));
+        assert!(may_revoke("TABLE", "idle", None));
+    }
+
+    #[test]
+    fn a_stand_in_is_retired_when_it_has_neither_a_role_nor_an_object() {
+        let retired = ["app", "gone", "idle", "old"].map(|it| roles().is_retired(&stand_in(it)));
+        assert_eq!(retired, [false, false, false, true]);
+        assert_eq!(roles().holders(), ["app"]);
     }
 }

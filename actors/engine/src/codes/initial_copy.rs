@@ -22,6 +22,7 @@ pub const ALL: &[&ErrorCode] = &[
     &SCHEMA_CHANGED,
     &OID_COLUMNS,
     &PROMOTED_ROLE,
+    &NO_STAND_INS,
 ];
 
 pub const NO_TOOLS: ErrorCode = ErrorCode {
@@ -200,4 +201,15 @@ pub const PROMOTED_ROLE: ErrorCode = ErrorCode {
            copied, and its DDL halts the replica. After a cutover, the old database is the replica.",
     next: "make the role NOSUPERUSER on the replica; or, if everyone who can act as it on the source may be a \
            superuser on the replica, run there: ALTER ROLE NAME SET pgcapture.replay_as_superuser = on;",
+};
+
+pub const NO_STAND_INS: ErrorCode = ErrorCode {
+    code: "PGC-I20",
+    title: "the source's DDL and code run with all privileges of the replica's role",
+    text: "Without --whole-schema, each role of the source normally acts on the replica through its own \
+           stand-in role. The replica's role cannot create and manage such roles, so it owns all objects and \
+           runs all DDL itself. Any role that can create a view or a function on the source can then use the \
+           privileges of the replica's role.",
+    next: "give the replica's role CREATEROLE and make it the owner of the database and its schemas, or use \
+           --whole-schema; otherwise give that role no privileges beyond the replicated tables",
 };

@@ -9,6 +9,7 @@ pub(in crate::postgres) const REPLICA_TABLES: &[&str] = &[
     "stale_tables",
     "skips",
     "hooks",
+    "handovers",
     "source_catalog",
 ];
 

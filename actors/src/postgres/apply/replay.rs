@@ -15,7 +15,7 @@ use super::Session;
 use crate::postgres::{
     PgError, Row,
     ddl::FACTS,
-    guard::{self, replay_role::CLOSE_DEFINERS},
+    guard::{self, replay_role::close_definers_sql},
     quote_ident, quote_literal, superusers,
 };
 
@@ -159,7 +159,7 @@ impl Session {
             self.clean_up(&temporary).await?;
         }
         if !self.has_owners {
-            self.connection.batch_execute(CLOSE_DEFINERS).await?;
+            self.connection.batch_execute(&close_definers_sql()).await?;
         }
         self.deallocate_prepared().await?;
         self.run_all(&muting.restore()).await?;

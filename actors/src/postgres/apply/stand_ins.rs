@@ -20,8 +20,9 @@ use crate::postgres::{
     guard::{self, replay_role::transfer_ownership_sql},
     quote_ident,
     stand_ins::{
-        STAND_INS, align_owners_sql, align_privileges_sql, are_usable, owned_objects, owners,
-        prepare_sql, securables, transfer_sql,
+        CREATE_HANDOVERS, STAND_INS, align_owners_sql, align_privileges_sql, are_usable,
+        owned_objects, owners, prepare_sql, record_handover_sql, role_names, securables,
+        transfer_sql,
     },
 };
 
@@ -46,6 +47,17 @@ pub(crate) struct Claim<'a> {
 impl Session {
     pub(crate) async fn can_use_stand_ins(&mut self) -> Result<bool, PgError> {
         are_usable(&mut self.connection).await
+    }
+
+    /// Creates `pgcapture.handovers` if it is missing.
+    pub(crate) async fn prepare_handovers(&mut self) -> Result<(), PgError> {
+        self.connection.batch_execute(CREATE_HANDOVERS).await
+    }
+
+    /// Returns whether the initial copy or [`Self::hand_over`] has given the objects of change log `id` to stand-ins.
+    pub(crate) async fn has_handed_over(&mut self, id: &str) -> Result<bool, PgError> {
+        let sql = "SELECT EXISTS (SELECT FROM pgcapture.handovers WHERE source = $1)";
+        self.connection.query_value(sql, &[&id]).await
     }
 
     /// Returns the stand-ins that own an object, and [`REPLAY_ROLE`] if it does.
@@ -148,7 +160,11 @@ impl Session {
     }
 
     /// Gives each object of the session's role to a stand-in, if `source` has an object of the same kind and name.
-    pub(crate) async fn give_objects_of(&mut self, source: &mut Connection) -> Result<(), PgError> {
+    pub(crate) async fn hand_over(
+        &mut self,
+        id: &str,
+        source: &mut Connection,
+    ) -> Result<(), PgError> {
         let on_source = owned_objects(source, None).await?;
         let claimants = Vec::from_iter(BTreeSet::from_iter(
             on_source.iter().map(|it| it.owner.clone()),
@@ -156,6 +172,7 @@ impl Session {
         let changes = owner_changes(&self.own_objects().await?, &on_source, &claimants);
         let mut statements = guard::drops(&mut self.connection).await?;
         statements.extend(transfer_sql(&changes));
+        statements.push(record_handover_sql(id));
         self.run_own_ddl(statements).await
     }
 
@@ -189,13 +206,14 @@ impl Session {
         self.connection
             .batch_execute(&Self::default_plans_sql())
             .await?;
-        let statements = align_owners_sql(source, &mut self.connection, claimants).await?;
+        let roles = role_names(source).await?;
+        let statements = align_owners_sql(source, &mut self.connection, &roles, claimants).await?;
         self.run_own_ddl(statements).await?;
         if let Some(claim) = claim {
             self.claim_relations(claim.relations, &stand_in(claim.author))
                 .await?;
         }
-        let statements = align_privileges_sql(source, &mut self.connection, authors).await?;
+        let statements = align_privileges_sql(source, &mut self.connection, roles, authors).await?;
         self.run_own_ddl(statements).await?;
         self.set_up().await?;
         self.deallocate_prepared().await

@@ -13,6 +13,7 @@ use crate::postgres::{
     Config, Connection, PgError, Replication,
     apply::position::{self, PositionError},
     catalog::{ServerInfo, oid_columns_sql, server_info},
+    stand_ins,
 };
 
 /// Checks the `CREATE` privilege on the database and on those schemas in `$1` that exist. `public`
@@ -273,6 +274,10 @@ async fn check_replica(
         }
         let text = "the replica's role may not set session_replication_role";
         findings.push(Finding::failed(&apply_codes::NO_PRIVILEGE, text));
+    }
+    if !plan.is_whole && !stand_ins::are_usable(replica).await? {
+        let text = "the replica's role cannot create stand-ins for the source's roles, so their DDL and code run with its privileges";
+        findings.push(Finding::warning(&codes::NO_STAND_INS, text.to_owned()));
     }
     let unavailable: Vec<String> = replica
         .query_column(UNAVAILABLE_EXTENSIONS, &[&plan.extensions])

@@ -26,10 +26,13 @@ use crate::postgres::{
     },
     guard::{
         self,
-        replay_role::{CLOSE_DEFINERS, transfer_ownership_sql},
+        replay_role::{close_definers_sql, transfer_ownership_sql},
     },
     quote_literal,
-    stand_ins::{align_owners_sql, align_privileges_sql, are_usable},
+    stand_ins::{
+        CREATE_HANDOVERS, align_owners_sql, align_privileges_sql, are_usable, record_handover_sql,
+        role_names,
+    },
 };
 
 /// Maximum number of conflicting tables to name in an error.
@@ -192,7 +195,11 @@ impl Target {
             each(|table| table.size.pages.to_string(), ","),
             each(|table| table.size.bytes.to_string(), ","),
             created_objects_sql(plan.is_whole),
-            if plan.is_whole { "" } else { CLOSE_DEFINERS },
+            if plan.is_whole {
+                String::new()
+            } else {
+                close_definers_sql()
+            },
         );
         self.run(&sql)
             .await
@@ -205,12 +212,25 @@ impl Target {
     /// source, because the replica has no indexes yet.
     pub async fn transfer_to_stand_ins(
         &mut self,
+        id: &str,
         source: &mut Connection,
         plan: &Plan,
         has_guarded_entries: bool,
     ) -> Result<(), CopyError> {
         let doing = "transfer the tables to unprivileged roles";
-        if plan.is_whole || !self.can_use_stand_ins().await? {
+        if plan.is_whole {
+            return Ok(());
+        }
+        // An earlier replica of this database may have had the same name.
+        let reset = format!(
+            "{CREATE_HANDOVERS}; {}; DELETE FROM pgcapture.handovers WHERE source = {}",
+            grant_to_owner_sql(&["handovers"]),
+            quote_literal(id)
+        );
+        self.run(&reset)
+            .await
+            .map_err(CopyError::on_target(doing))?;
+        if !self.can_use_stand_ins().await? {
             return Ok(());
         }
         if !plan.replays_ddl && !has_guarded_entries && !has_code(source, &plan.tables).await? {
@@ -221,11 +241,13 @@ impl Target {
         let made = "SELECT o.* FROM pgcapture.copies, unnest(catalogs, objects) o (classid, objid) \
              WHERE classid <> 'pg_extension'::regclass";
         let transferred = async {
-            let statements = transfer_ownership_sql(&mut self.connection, made, &[]).await?;
+            let mut statements = transfer_ownership_sql(&mut self.connection, made, &[]).await?;
+            statements.push(record_handover_sql(id));
             self.run_together(&statements).await?;
-            let statements = align_owners_sql(source, &mut self.connection, &[]).await?;
+            let roles = role_names(source).await?;
+            let statements = align_owners_sql(source, &mut self.connection, &roles, &[]).await?;
             self.run_together(&statements).await?;
-            let statements = align_privileges_sql(source, &mut self.connection, &[]).await?;
+            let statements = align_privileges_sql(source, &mut self.connection, roles, &[]).await?;
             self.run_together(&statements).await
         };
         transferred.await.map_err(CopyError::on_target(doing))

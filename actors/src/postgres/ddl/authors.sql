@@ -66,6 +66,7 @@ BEGIN
                 LIMIT privileges_max) privilege_row)));
 EXCEPTION WHEN OTHERS THEN
     -- The statement must still be recorded.
+    RAISE LOG 'pgcapture could not record the rights of %, so replicas read them from this database: %', author, SQLERRM;
     RETURN NULL;
 END
 $function$;

@@ -1,21 +1,25 @@
 //! The unprivileged `pgcapture_replay` role. On a replica with stand-ins, it takes the replicated objects from the
 //! replica's role. Each then goes to the stand-in of its owner on the source.
 
-use pgcapture_engine::apply::stand_ins::REPLAY_ROLE;
+use pgcapture_engine::apply::stand_ins::{NAME_PATTERN, REPLAY_ROLE};
 
-use crate::postgres::{Connection, Parameter, PgError, ddl::OWNED};
+use crate::postgres::{Connection, Parameter, PgError, ddl::OWNED, stand_ins::IS_TRANSFERABLE};
 
-/// Takes `EXECUTE` from `PUBLIC` on the `SECURITY DEFINER` routines that this transaction has written.
+/// Returns a statement that takes `EXECUTE` from `PUBLIC` on the `SECURITY DEFINER` routines that its transaction has written.
 /// The source's grants are not replayed, so everyone could otherwise call them.
-pub(in crate::postgres) const CLOSE_DEFINERS: &str = "DO $close$ DECLARE routine regprocedure; BEGIN \
-     FOR routine IN SELECT p.oid FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace \
-      WHERE p.oid >= 16384 AND prosecdef AND nspname !~ '^(pg_|pgcapture$)' \
-      AND (pg_get_userbyid(proowner) = current_user OR pg_get_userbyid(proowner) ~ '^pgcapture_(replay$|as_|for_)') \
-      AND pg_has_role(proowner, 'USAGE') \
-      AND age(pg_current_xact_id()::xid)::bigint - age(p.xmin) BETWEEN 0 AND 10000000 \
-      AND has_function_privilege('public', p.oid, 'EXECUTE') \
-      AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = p.tableoid AND objid = p.oid AND deptype = 'e') \
-     LOOP EXECUTE format('REVOKE EXECUTE ON ROUTINE %s FROM PUBLIC', routine); END LOOP; END $close$";
+pub(in crate::postgres) fn close_definers_sql() -> String {
+    format!(
+        "DO $close$ DECLARE routine regprocedure; BEGIN \
+         FOR routine IN SELECT p.oid FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace \
+          WHERE p.oid >= 16384 AND prosecdef AND nspname !~ '^(pg_|pgcapture$)' \
+          AND (pg_get_userbyid(proowner) IN (current_user, '{REPLAY_ROLE}') OR pg_get_userbyid(proowner) ~ '{NAME_PATTERN}') \
+          AND pg_has_role(proowner, 'USAGE') \
+          AND age(pg_current_xact_id()::xid)::bigint - age(p.xmin) BETWEEN 0 AND 10000000 \
+          AND has_function_privilege('public', p.oid, 'EXECUTE') \
+          AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = p.tableoid AND objid = p.oid AND deptype = 'e') \
+         LOOP EXECUTE format('REVOKE EXECUTE ON ROUTINE %s FROM PUBLIC', routine); END LOOP; END $close$"
+    )
+}
 
 /// Follows `pg_depend` from the objects in `roots` to all their dependencies. Skips triggers, rules
 /// and policies, because they may be the replica's own.
@@ -51,11 +55,7 @@ pub(in crate::postgres) async fn transfer_ownership_sql(
            AND NOT EXISTS (SELECT FROM stand_in s WHERE has_schema_privilege(s.oid, n.oid, privilege)) \
           UNION ALL SELECT 3, format('ALTER %s %s OWNER TO {REPLAY_ROLE}', keyword, i.identity) \
            FROM (\n{OWNED}\n) o, pg_identify_object(classid, objid, 0) i \
-           WHERE is_alterable AND pg_get_userbyid(owner_id) = current_user AND (classid, objid) IN (TABLE needed) \
-           AND keyword NOT IN ('LANGUAGE', 'FOREIGN DATA WRAPPER', 'SERVER') \
-           AND coalesce(i.schema, '') <> 'pgcapture' AND i.identity NOT IN ('public', 'pgcapture') \
-           AND NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = o.classid AND d.objid = o.objid \
-            AND deptype = 'e')\
+           WHERE pg_get_userbyid(owner_id) = current_user AND (classid, objid) IN (TABLE needed) AND {IS_TRANSFERABLE}\
          ) steps (step, statement) ORDER BY step"
     );
     connection.query_column(&sql, parameters).await

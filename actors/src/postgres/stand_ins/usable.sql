@@ -1,7 +1,7 @@
 -- Returns whether the session's role can create stand-ins and give them objects and privileges. A role that is not a
--- superuser does that as a member of each stand-in.
+-- superuser does that as a member of each stand-in. $1 is the pattern of their names, and $2 and $3 are our other roles.
 WITH ours AS (
-    SELECT oid FROM pg_roles WHERE rolname ~ '^pgcapture_(replay$|stand_ins$|as_|for_)'
+    SELECT oid FROM pg_roles WHERE rolname ~ $1 OR rolname IN ($2::name, $3::name)
 )
 SELECT rolsuper OR rolcreaterole AND rolinherit AND (
     -- Once stand-ins own objects, an error is better than running DDL with more rights.

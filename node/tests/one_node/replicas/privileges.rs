@@ -460,8 +460,9 @@ async fn a_default_that_the_replica_fills_in_runs_as_the_owner() -> Result<()> {
 async fn a_non_superuser_replica_role_acts_as_the_table_owner() -> Result<()> {
     let mut pair = Pair::of(&format!("{EXECUTING_TABLE}; INSERT INTO t VALUES (1)"), "").await?;
     if pair.replica.major() < 15 {
-        // Before PostgreSQL 15, only a superuser may set `session_replication_role`.
-        return Ok(());
+        return pgcapture_harness::skip(
+            "before PostgreSQL 15, only a superuser may set session_replication_role",
+        );
     }
     let role = "CREATE ROLE app; CREATE ROLE writer LOGIN IN ROLE app; \
          GRANT SET ON PARAMETER session_replication_role TO writer; \
@@ -469,7 +470,7 @@ async fn a_non_superuser_replica_role_acts_as_the_table_owner() -> Result<()> {
     pair.replica.sql(role).await?;
     let url = pair.replica.url("postgres").replace("postgres@", "writer@");
     pair.harness.node.set("REPLICA", &url);
-    pair.follow("").await?;
+    pair.follow("# PGC-I20").await?;
     let (source, replica) = (&pair.harness.server, &pair.replica);
     assert_eq!(runs(replica, 0), ["check runs as writer".to_owned()].into());
     replica.sql("ALTER TABLE t OWNER TO app").await?;

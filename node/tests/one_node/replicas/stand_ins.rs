@@ -126,14 +126,22 @@ async fn code_has_only_the_privileges_of_its_role(pair: &Pair) -> Result<()> {
          SET ROLE eve; CREATE MATERIALIZED VIEW eve.m AS SELECT eve.report('former heir')";
     assert_eq!(reports(pair, ddl).await?, ["former heir can {SELECT}"]);
 
-    // LIKE needs SELECT, which must not reveal the rows that a policy hides.
+    // LIKE needs SELECT, which must not reveal the rows that a policy hides. The replica's policies may differ.
+    replica
+        .sql("CREATE POLICY everyone ON hr.pay USING (true)")
+        .await?;
     let ddl = "ALTER TABLE hr.pay ENABLE ROW LEVEL SECURITY; SET ROLE eve; CREATE DOMAIN eve.spy AS int \
           CHECK (query_to_xml('TABLE hr.pay', true, true, '')::text = ''); \
          CREATE TABLE eve.copy (LIKE hr.pay, spies eve.spy[] DEFAULT '{1}')";
     source.sql(ddl).await?;
     pair.until_applied().await?;
     assert_eq!(replica.value(may_read).await?, "f");
-    assert_eq!(replica.value("SELECT count(*) FROM pg_policy").await?, "0");
+    assert_eq!(
+        replica
+            .value("SELECT array_agg(polname) FROM pg_policy")
+            .await?,
+        "{everyone}"
+    );
     Ok(())
 }
 
@@ -166,6 +174,49 @@ async fn a_role_cannot_claim_an_object_of_the_replica_by_its_name() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn objects_are_not_matched_by_name_again_after_all_replicated_ones_were_dropped() -> Result<()>
+{
+    let schema =
+        "CREATE ROLE a; CREATE TABLE t (id int PRIMARY KEY); GRANT CREATE ON SCHEMA public TO a";
+    let pair = Pair::of(schema, "").await?;
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    replica.sql("CREATE VIEW secret AS SELECT 1 AS x").await?;
+    pair.follow("").await?;
+    source.sql("DROP TABLE t").await?;
+    replica
+        .until("SELECT to_regclass('t') IS NULL", "t")
+        .await?;
+    node.run("replica pause r1").await?;
+    pair.until("paused", "").await?;
+    source
+        .sql("SET ROLE a; CREATE OR REPLACE VIEW secret AS SELECT 2 AS x")
+        .await?;
+    node.run("replica resume r1").await?;
+    pair.until("halted", "must be owner of view secret").await?;
+    assert_eq!(replica.value("TABLE secret").await?, "1");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recopy_runs_code_without_the_privileges_of_a_former_group() -> Result<()> {
+    let schema =
+        format!("{TWO_OWNERS}; CREATE ROLE readers ROLE eve; GRANT SELECT ON hr.pay TO readers");
+    let pair = Pair::of(&schema, ALL_TABLES).await?;
+    pair.follow("").await?;
+    assert_eq!(
+        reports(&pair, "INSERT INTO eve.t VALUES (2)").await?,
+        ["check can {SELECT}"]
+    );
+    // No event trigger reports this statement.
+    pair.harness.server.sql("REVOKE readers FROM eve").await?;
+    let from = pair.replica.log().len();
+    pair.harness.node.run("replica recopy r1 eve.t").await?;
+    pair.until_applied().await?;
+    assert_eq!(reports_since(&pair.replica, from), ["check can {}"]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn restricted_languages_functions_and_extensions_stay_usable_on_each_major() -> Result<()> {
     let schema = "CREATE ROLE a; CREATE TABLE done (id int PRIMARY KEY); GRANT CREATE ON SCHEMA public TO a; \
          GRANT CREATE ON DATABASE postgres TO a; SET ROLE a; CREATE EXTENSION citext; CREATE TABLE t (id citext PRIMARY KEY); \
@@ -176,9 +227,12 @@ async fn restricted_languages_functions_and_extensions_stay_usable_on_each_major
     let hardening = "REVOKE USAGE ON LANGUAGE plpgsql FROM public; GRANT USAGE ON LANGUAGE plpgsql TO a; \
          REVOKE EXECUTE ON FUNCTION md5(text) FROM public; GRANT EXECUTE ON FUNCTION md5(text) TO a; SET ROLE a; \
          CREATE FUNCTION f() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN 1; END'; CREATE INDEX ON t (md5(id::text)); \
-         ALTER EXTENSION citext UPDATE; RESET ROLE; CREATE FUNCTION g(int) RETURNS int LANGUAGE internal AS 'int4abs'";
+         CREATE EXTENSION hstore VERSION '1.7'; ALTER EXTENSION hstore UPDATE TO '1.8'; RESET ROLE; \
+         CREATE FUNCTION g(int) RETURNS int LANGUAGE internal AS 'int4abs'";
     source.sql(hardening).await?;
     pair.until_applied().await?;
+    let version = "SELECT extversion FROM pg_extension WHERE extname = 'hstore'";
+    assert_eq!(replica.value(version).await?, "1.8");
     let may_read_files =
         "SELECT has_function_privilege('pgcapture_as_a', 'pg_read_file(text)', 'EXECUTE')";
     assert_eq!(replica.value(may_read_files).await?, "f");
@@ -276,7 +330,7 @@ async fn remove_stand_ins(pair: &Pair) -> Result<()> {
     let roles = replica.value(roles).await?;
     replica
         .sql(&format!(
-            "REASSIGN OWNED BY {roles} TO postgres; DROP OWNED BY {roles}; DROP ROLE {roles}"
+            "REASSIGN OWNED BY {roles} TO postgres; DROP OWNED BY {roles}; DROP ROLE {roles}; DROP TABLE pgcapture.handovers"
         ))
         .await?;
     node.run("replica resume r1").await.map(drop)
