@@ -169,12 +169,10 @@ impl Attempt<'_> {
             }
             self.writer.has_stale = session.has_stale().await?;
         }
-        if !self.writer.options.has_owners && self.writer.session.can_use_stand_ins().await? {
-            self.writer.session.prepare_handovers().await?;
-            self.writer.stand_ins = Some(StandIns::new(self.writer.options));
-        }
         self.writer.skips = skips;
         self.writer.session.load_hooks().await?;
+        let stand_ins = StandIns::start(self.writer.options, &mut self.writer.session);
+        self.writer.stand_ins = Box::pin(stand_ins).await?;
         if self.writer.options.upstream.is_some() {
             self.writer.session.grant_to_owner().await?;
         }

@@ -10,6 +10,7 @@ use pgcapture_engine::{
         stand_in_schedule::{Comparison, Schedule, Urgency},
         stand_ins::{Setup, altered_tables, stand_in},
     },
+    codes::initial_copy::NO_STAND_INS,
     dump::TableName,
 };
 use tracing::warn;
@@ -39,6 +40,37 @@ impl<'a> StandIns<'a> {
             schedule: Schedule::default(),
             has_handed_over: false,
         }
+    }
+
+    /// Prepares the replica's stand-ins for a new session. Returns `None` if the replica has the source's roles, or if its
+    /// own role must run all DDL.
+    pub(super) async fn start(
+        options: &'a ApplyOptions,
+        session: &mut Session,
+    ) -> Result<Option<Self>, PgError> {
+        let Some(upstream) = options.upstream.as_ref().filter(|_| !options.has_owners) else {
+            return Ok(None);
+        };
+        let mut stand_ins = Self::new(options);
+        session.prepare_handovers().await?;
+        // After a handover, an error is better than running DDL with more rights.
+        if stand_ins.needs_handover(session).await? {
+            if let Some(obstacle) = session.stand_in_obstacle().await? {
+                let (log, code) = (options.id.as_str(), NO_STAND_INS.code);
+                warn!(
+                    log,
+                    code,
+                    "the source's DDL and code run with the privileges of the replica's role, because {obstacle}"
+                );
+                return Ok(None);
+            }
+            // A superuser's session instead transfers each such table before it writes it, which needs no source.
+            if !session.is_superuser() && session.owns_table_with_code().await? {
+                let mut source = upstream.connect().await?;
+                session.hand_over(&options.id, &mut source).await?;
+            }
+        }
+        Ok(Some(stand_ins))
     }
 
     /// See [`Schedule::after_ddl`].

@@ -19,7 +19,7 @@ use super::{
 };
 
 const PREPARE: &str = include_str!("stand_ins/prepare.sql");
-const USABLE: &str = include_str!("stand_ins/usable.sql");
+const OBSTACLE: &str = include_str!("stand_ins/obstacle.sql");
 
 /// Selects the OIDs of the stand-ins. `$1` is [`NAME_PATTERN`].
 pub(super) const STAND_INS: &str = "SELECT oid FROM pg_roles WHERE rolname ~ $1";
@@ -37,10 +37,10 @@ pub(super) const CREATE_HANDOVERS: &str =
 const IDENTITY: &str =
     "CASE kind WHEN 'DATABASE' THEN '' ELSE (pg_identify_object(classid, objid, 0)).identity END";
 
-/// Returns whether the role of this session on a replica can have stand-ins.
-pub(super) async fn are_usable(replica: &mut Connection) -> Result<bool, PgError> {
+/// Returns why the role of this session on a replica cannot have stand-ins, or `None` if it can.
+pub(super) async fn obstacle(replica: &mut Connection) -> Result<Option<String>, PgError> {
     replica
-        .query_value(USABLE, &[&NAME_PATTERN, &REPLAY_ROLE, &GROUP])
+        .query_value(OBSTACLE, &[&NAME_PATTERN, &REPLAY_ROLE, &GROUP])
         .await
 }
 

@@ -210,6 +210,7 @@ pub const NO_STAND_INS: ErrorCode = ErrorCode {
            stand-in role. The replica's role cannot create and manage such roles, so it owns all objects and \
            runs all DDL itself. Any role that can create a view or a function on the source can then use the \
            privileges of the replica's role.",
-    next: "give the replica's role CREATEROLE and make it the owner of the database and its schemas, or use \
-           --whole-schema; otherwise give that role no privileges beyond the replicated tables",
+    next: "give the replica's role CREATEROLE, and the ownership or ADMIN OPTION that the message names; then \
+           pause and resume a running replica; or add the replica with --whole-schema; otherwise give that \
+           role no privileges beyond the replicated tables",
 };

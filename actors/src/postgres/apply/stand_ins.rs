@@ -14,13 +14,13 @@ use pgcapture_engine::{
     tables::coverage::sql_name,
 };
 
-use super::Session;
+use super::{Session, stale::table_name};
 use crate::postgres::{
     Connection, PgError,
     guard::{self, replay_role::transfer_ownership_sql},
     quote_ident,
     stand_ins::{
-        CREATE_HANDOVERS, STAND_INS, align_owners_sql, align_privileges_sql, are_usable,
+        CREATE_HANDOVERS, STAND_INS, align_owners_sql, align_privileges_sql, obstacle,
         owned_objects, owners, prepare_sql, record_handover_sql, role_names, securables,
         transfer_sql,
     },
@@ -45,8 +45,20 @@ pub(crate) struct Claim<'a> {
 
 /// These methods require a session with no statements in flight.
 impl Session {
-    pub(crate) async fn can_use_stand_ins(&mut self) -> Result<bool, PgError> {
-        are_usable(&mut self.connection).await
+    /// Returns why the session's role cannot have stand-ins, or `None` if it can.
+    pub(crate) async fn stand_in_obstacle(&mut self) -> Result<Option<String>, PgError> {
+        obstacle(&mut self.connection).await
+    }
+
+    /// Returns whether a write to a table of the session's role can run code.
+    pub(crate) async fn owns_table_with_code(&mut self) -> Result<bool, PgError> {
+        let sql = "SELECT nspname, relname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace \
+             WHERE relkind IN ('r', 'p') AND pg_get_userbyid(relowner) = current_user AND nspname !~ '^(pg_|pgcapture$)' \
+             AND has_schema_privilege(n.oid, 'USAGE')";
+        let rows = self.connection.query(sql, &[]).await?;
+        let names: Vec<_> = rows.iter().map(table_name).collect::<Result<_, _>>()?;
+        let tables = guard::inspect(&mut self.connection, &Vec::from_iter(&names), false).await?;
+        Ok(tables.iter().any(|it| it.exposure.has_code(|_| true)))
     }
 
     /// Creates `pgcapture.handovers` if it is missing.

@@ -275,9 +275,13 @@ async fn check_replica(
         let text = "the replica's role may not set session_replication_role";
         findings.push(Finding::failed(&apply_codes::NO_PRIVILEGE, text));
     }
-    if !plan.is_whole && !stand_ins::are_usable(replica).await? {
-        let text = "the replica's role cannot create stand-ins for the source's roles, so their DDL and code run with its privileges";
-        findings.push(Finding::warning(&codes::NO_STAND_INS, text.to_owned()));
+    if !plan.is_whole
+        && let Some(obstacle) = stand_ins::obstacle(replica).await?
+    {
+        let text = format!(
+            "the source's DDL and code run with the privileges of the replica's role, because {obstacle}"
+        );
+        findings.push(Finding::warning(&codes::NO_STAND_INS, text));
     }
     let unavailable: Vec<String> = replica
         .query_column(UNAVAILABLE_EXTENSIONS, &[&plan.extensions])

@@ -30,7 +30,7 @@ use crate::postgres::{
     },
     quote_literal,
     stand_ins::{
-        CREATE_HANDOVERS, align_owners_sql, align_privileges_sql, are_usable, record_handover_sql,
+        CREATE_HANDOVERS, align_owners_sql, align_privileges_sql, obstacle, record_handover_sql,
         role_names,
     },
 };
@@ -277,7 +277,7 @@ impl Target {
     }
 
     pub(super) async fn can_use_stand_ins(&mut self) -> Result<bool, CopyError> {
-        let is_usable = are_usable(&mut self.connection).await;
+        let is_usable = obstacle(&mut self.connection).await.map(|it| it.is_none());
         is_usable.map_err(CopyError::on_target("check the role's privileges"))
     }
 

@@ -470,7 +470,8 @@ async fn a_non_superuser_replica_role_acts_as_the_table_owner() -> Result<()> {
     pair.replica.sql(role).await?;
     let url = pair.replica.url("postgres").replace("postgres@", "writer@");
     pair.harness.node.set("REPLICA", &url);
-    pair.follow("# PGC-I20").await?;
+    pair.follow("# PGC-I20 … because it lacks CREATEROLE")
+        .await?;
     let (source, replica) = (&pair.harness.server, &pair.replica);
     assert_eq!(runs(replica, 0), ["check runs as writer".to_owned()].into());
     replica.sql("ALTER TABLE t OWNER TO app").await?;

@@ -322,7 +322,7 @@ async fn replay_after_the_rights_are_gone(pair: &Pair) -> Result<()> {
 }
 
 /// Makes the replica like one of release 0.2.0, whose role owns everything.
-async fn remove_stand_ins(pair: &Pair) -> Result<()> {
+async fn remove_stand_ins(pair: &Pair, login: &str) -> Result<()> {
     let (replica, node) = (&pair.replica, &pair.harness.node);
     node.run("replica pause r1").await?;
     pair.until("paused", "").await?;
@@ -330,7 +330,7 @@ async fn remove_stand_ins(pair: &Pair) -> Result<()> {
     let roles = replica.value(roles).await?;
     replica
         .sql(&format!(
-            "REASSIGN OWNED BY {roles} TO postgres; DROP OWNED BY {roles}; DROP ROLE {roles}; DROP TABLE pgcapture.handovers"
+            "REASSIGN OWNED BY {roles} TO {login}; DROP OWNED BY {roles}; DROP ROLE {roles}; DROP TABLE pgcapture.handovers"
         ))
         .await?;
     node.run("replica resume r1").await.map(drop)
@@ -338,14 +338,46 @@ async fn remove_stand_ins(pair: &Pair) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_to_a_table_with_code_introduces_stand_ins_for_all_objects() -> Result<()> {
-    let pair = Pair::of(TWO_OWNERS, ALL_TABLES).await?;
+    code_runs_as_a_new_stand_in(Pair::of(TWO_OWNERS, ALL_TABLES).await?, "postgres").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_that_may_create_roles_introduces_stand_ins_before_a_write_too() -> Result<()> {
+    match with_managed_replica(TWO_OWNERS).await? {
+        Some(pair) => code_runs_as_a_new_stand_in(pair, "writer").await,
+        None => Ok(()),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stand_ins_stay_in_use_when_the_replicas_role_loses_createrole() -> Result<()> {
+    let Some(pair) = with_managed_replica(TWO_OWNERS).await? else {
+        return Ok(());
+    };
+    let (replica, node) = (&pair.replica, &pair.harness.node);
+    pair.follow("").await?;
+    node.run("replica pause r1").await?;
+    pair.until("paused", "").await?;
+    replica.sql("ALTER ROLE writer NOCREATEROLE").await?;
+    node.run("replica resume r1").await?;
+    let ddl = "SET ROLE eve; CREATE MATERIALIZED VIEW eve.m AS SELECT eve.report('view')";
+    assert_eq!(reports(&pair, ddl).await?, ["view can {}"]);
+    let needs_new_role = "CREATE ROLE late; CREATE SCHEMA AUTHORIZATION late";
+    pair.harness.server.sql(needs_new_role).await?;
+    pair.until("retrying", "permission denied to create role")
+        .await?;
+    replica.sql("ALTER ROLE writer CREATEROLE").await?;
+    assert_equal_owners(&pair).await
+}
+
+async fn code_runs_as_a_new_stand_in(pair: Pair, login: &str) -> Result<()> {
     pair.follow("").await?;
     pair.harness
         .server
         .sql("SET ROLE eve; CREATE FUNCTION eve.unused() RETURNS int RETURN 1")
         .await?;
     pair.until_applied().await?;
-    remove_stand_ins(&pair).await?;
+    remove_stand_ins(&pair, login).await?;
     assert_eq!(
         reports(&pair, "INSERT INTO eve.t VALUES (2)").await?,
         ["check can {}"]
@@ -365,7 +397,7 @@ async fn rights_that_are_not_recorded_are_read_from_the_source() -> Result<()> {
         .sql("SET ROLE b; CREATE FUNCTION who() RETURNS name SECURITY DEFINER RETURN current_user")
         .await?;
     pair.until_applied().await?;
-    remove_stand_ins(&pair).await?;
+    remove_stand_ins(&pair, "postgres").await?;
     for statement in [
         "SET ROLE a; ALTER TABLE t ADD v int; ALTER TABLE t RENAME TO u",
         // Neither the new membership nor the function's use of `limits` is recorded.
