@@ -64,6 +64,9 @@ pub struct Options {
     /// Check a replica without `--whole-schema` instead of an upgrade.
     #[arg(long)]
     partial_replica: bool,
+    /// Give that replica a login with `CREATEROLE` instead of a superuser. Needs PostgreSQL 15 or later.
+    #[arg(long, requires = "partial_replica")]
+    managed_replica: bool,
     /// Comma-separated kinds of statements to exclude.
     #[arg(long, value_delimiter = ',')]
     without: Vec<String>,
@@ -110,7 +113,13 @@ impl Experiment for Options {
     async fn run(&self, stage: &RunContext, report: &mut Report) -> Result<()> {
         let templates = self.templates()?;
         let script = self.script.as_deref().map(script::read).transpose()?;
-        let start = || Box::pin(Deployment::start(stage, self.pg_newer_bin.as_deref()));
+        let start = || {
+            Box::pin(Deployment::start(
+                stage,
+                self.pg_newer_bin.as_deref(),
+                self.managed_replica,
+            ))
+        };
         let mut deployment = start().await?;
         let deadline = Instant::now() + self.minutes;
         loop {

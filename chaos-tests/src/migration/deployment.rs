@@ -115,12 +115,18 @@ pub(super) struct Deployment {
     control: Clients,
     /// The number of partial replicas that this round has added.
     replica_count: u32,
+    /// See [`PartialReplica::is_managed`].
+    is_managed: bool,
     /// Why the partial replica has halted, if that is a documented limit.
     pub(super) missing_object: Option<String>,
 }
 
 impl Deployment {
-    pub(super) async fn start(stage: &RunContext, newer_bin: Option<&Path>) -> Result<Self> {
+    pub(super) async fn start(
+        stage: &RunContext,
+        newer_bin: Option<&Path>,
+        is_managed: bool,
+    ) -> Result<Self> {
         // Autovacuum takes locks at unpredictable times. JIT compilation only slows the catalog queries down.
         let setup = stage
             .temp_server()
@@ -141,6 +147,7 @@ impl Deployment {
             captured,
             control,
             replica_count: 0,
+            is_managed,
             missing_object: None,
         })
     }
@@ -238,6 +245,7 @@ impl Deployment {
             node: &self.node,
             source: &self.old.captured,
             server: &self.new.captured,
+            is_managed: self.is_managed,
         }
     }
 

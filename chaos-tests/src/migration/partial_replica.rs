@@ -21,6 +21,9 @@ const CONTENT_QUERIES: &str = "SELECT format($sql$\
      oid::regclass, CASE relkind WHEN 'r' THEN 'ONLY' END) FROM pg_class \
      WHERE oid IN (SELECT prrelid FROM pg_publication_rel) AND relnamespace <> 'pgcapture'::regnamespace";
 
+const CREATE_MANAGED_LOGIN: &str = "DO $$ BEGIN IF to_regrole('managed') IS NULL THEN CREATE ROLE managed LOGIN CREATEROLE; \
+     GRANT SET ON PARAMETER session_replication_role TO managed; END IF; END $$";
+
 /// Maximum number of differing lines quoted in a finding.
 const QUOTED_MAX: usize = 12;
 
@@ -28,11 +31,19 @@ pub(super) struct PartialReplica<'a> {
     pub(super) node: &'a Node,
     pub(super) source: &'a Server,
     pub(super) server: &'a Server,
+    /// The replica's login is not a superuser, as on a managed service.
+    pub(super) is_managed: bool,
 }
 
 impl PartialReplica<'_> {
     pub(super) async fn add(&self) -> Result<()> {
-        let url = self.server.url(DATABASE);
+        let mut url = self.server.url(DATABASE);
+        if self.is_managed {
+            let owner =
+                format!("{CREATE_MANAGED_LOGIN}; ALTER DATABASE {DATABASE} OWNER TO managed");
+            self.server.sql(&owner).await?;
+            url = url.replacen("postgres@", "managed@", 1);
+        }
         let add = format!("replica add partial --source {SOURCE} --follow --url {url}");
         let added = self.node.run(&add).await.map(drop);
         added.map_err(|error| Finding(format!("refused: {error:#}")).into())
