@@ -6,6 +6,10 @@ GRANT ALL ON SCHEMA public, app, fixed TO staff;
 CREATE TABLE fixed.audit (id bigserial PRIMARY KEY, operation text, at timestamptz DEFAULT clock_timestamp());
 GRANT ALL ON fixed.audit, fixed.audit_id_seq TO staff;
 
+-- A value in this column makes the source fall back to the text format.
+CREATE TABLE fixed.acls (id int PRIMARY KEY, acl aclitem[]);
+GRANT ALL ON fixed.acls TO staff;
+
 CREATE TABLE fixed.checks (count int PRIMARY KEY);
 INSERT INTO fixed.checks VALUES (0);
 

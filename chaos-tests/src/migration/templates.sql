@@ -48,6 +48,9 @@ UPDATE {table} SET id = (id + 150) % 300 WHERE id BETWEEN {id} AND {id} + 20
 -- from: tables
 DELETE FROM {table} WHERE {id % 7 = {id} % 7|id BETWEEN {id} AND {id} + 30}
 
+-- kind: text-format 1
+INSERT INTO fixed.acls VALUES ({new}, {NULL|ARRAY[]::aclitem[]})
+
 -- kind: truncate 2
 -- from: roots
 TRUNCATE {table} {|CASCADE|RESTART IDENTITY CASCADE}

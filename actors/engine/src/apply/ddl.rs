@@ -7,7 +7,7 @@
 //! statement in it, with no context. That string is replayed once, without the statements that must
 //! not run twice or inside a transaction.
 
-use super::change::{Change, Field, Value};
+use super::change::{Change, Value};
 use crate::tables::coverage::quote_ident;
 
 /// The SQL to replay for a row of `pgcapture.ddl_logs`.
@@ -106,12 +106,15 @@ pub fn login_of(change: &Change<'_>) -> Option<String> {
 #[must_use]
 pub fn tag_of(change: &Change<'_>) -> String {
     let tags = change.new.iter().find(|field| field.name == "tags");
-    let Some(Field {
-        value: Value::Binary(array),
-        ..
-    }) = tags
-    else {
-        return "statement".to_owned();
+    let array = match tags.map(|field| field.value) {
+        Some(Value::Binary(array)) => array,
+        // A source that has fallen back to the text format sends `{"CREATE TABLE",GRANT}`. Tags consist only of words.
+        Some(Value::Text(array)) => {
+            return String::from_utf8_lossy(array)
+                .replace(['{', '}', '"'], "")
+                .replace(',', ", ");
+        }
+        Some(Value::Null) | None => return "statement".to_owned(),
     };
     // A one-dimensional array has a 20-byte header, followed by length-prefixed elements.
     let mut rest = array.get(20..).unwrap_or_default();
@@ -422,7 +425,7 @@ fn dollar(rest: &str) -> (Kind, usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decode::relations::Operation;
+    use crate::{apply::change::Field, decode::relations::Operation};
 
     fn row<'a>(fields: &[(&'a str, Option<&'a str>)]) -> Change<'a> {
         let field = |(name, value): &(&'a str, Option<&'a str>)| Field {
@@ -439,6 +442,23 @@ mod tests {
             old: Vec::new(),
             unchanged: Vec::new(),
         }
+    }
+
+    #[test]
+    fn tags_are_read_in_both_formats() {
+        let tag = |value| {
+            let mut change = row(&[("tags", None)]);
+            change.new[0].value = value;
+            tag_of(&change)
+        };
+        let head = [1_u32, 0, 25, 2, 1, 12].map(u32::to_be_bytes).concat();
+        let binary = [&head[..], b"CREATE TABLE\0\0\0\x05GRANT"].concat();
+        assert_eq!(tag(Value::Binary(&binary)), "CREATE TABLE, GRANT");
+        assert_eq!(
+            tag(Value::Text(br#"{"CREATE TABLE",GRANT}"#)),
+            "CREATE TABLE, GRANT"
+        );
+        assert_eq!(tag(Value::Text(b"{NOTICE}")), "NOTICE");
     }
 
     fn message(query: &str) -> Option<String> {

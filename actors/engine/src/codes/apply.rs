@@ -87,8 +87,10 @@ pub const ROW_EXISTS: ErrorCode = ErrorCode {
 pub const VALUES_REJECTED: ErrorCode = ErrorCode {
     code: "PGC-A08",
     title: "the database rejected the values of a change",
-    text: "The column has a different type than on the source, or a constraint that the source does not have.",
-    next: "alter the table to match the source's table",
+    text: "The column has a different type than on the source, or a constraint that the source does not have. \
+           A constraint that both have can also reject the row here, for example if it reads the clock or another \
+           table, or writes to one.",
+    next: "alter the table to match the source's table; if it matches, drop the named constraint from this database",
 };
 
 pub const TABLE_DIFFERS: ErrorCode = ErrorCode {

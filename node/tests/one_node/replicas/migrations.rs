@@ -32,7 +32,27 @@ const SCHEMA: &str = "CREATE ROLE leaver; CREATE ROLE heir; CREATE TABLE done (i
 
 #[tokio::test(flavor = "multi_thread")]
 async fn migrations_leave_rows_and_schema_equal_on_each_major() -> Result<()> {
-    let pair = Pair::of(&format!("{INHERITS}{SCHEMA}"), "--tables '*.*'").await?;
+    migrations_leave_rows_and_schema_equal(
+        &Pair::of(&format!("{INHERITS}{SCHEMA}"), "--tables '*.*'").await?,
+    )
+    .await
+}
+
+/// One value without a binary format makes PostgreSQL send all later rows as text, including those that record DDL.
+#[tokio::test(flavor = "multi_thread")]
+async fn migrations_leave_rows_and_schema_equal_in_the_text_format() -> Result<()> {
+    let schema =
+        format!("{INHERITS}{SCHEMA}; CREATE TABLE acls (id int PRIMARY KEY, acl aclitem[])");
+    let pair = Pair::of(&schema, "--tables '*.*'").await?;
+    pair.harness
+        .server
+        .sql("INSERT INTO acls VALUES (1, '{}')")
+        .await?;
+    pair.harness.node.until_logged("PGC-S20").await?;
+    migrations_leave_rows_and_schema_equal(&pair).await
+}
+
+async fn migrations_leave_rows_and_schema_equal(pair: &Pair) -> Result<()> {
     pair.replica
         .sql("CREATE ROLE leaver; CREATE ROLE heir")
         .await?;
