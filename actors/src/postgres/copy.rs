@@ -27,6 +27,7 @@ mod selected;
 
 mod snapshot;
 pub(super) mod superuser_code;
+mod superuser_statements;
 mod tables;
 mod target;
 mod trial;

@@ -20,6 +20,7 @@ mod pieces;
 mod progress;
 
 mod script;
+mod superuser_statements;
 
 pub use self::{
     archive::{ObjectId, RequiredObjects, choose, choose_all},
@@ -30,4 +31,5 @@ pub use self::{
     pieces::{PIECE_BYTES, Piece, TableSize, cut},
     progress::{CopyProgress, CopyStep, TableCopy},
     script::{not_null_lookalikes, without_tablespaces},
+    superuser_statements::SuperuserStatement,
 };

@@ -31,6 +31,7 @@ pub struct Archive {
     list: TempPath,
     key_order: KeyOrder,
     is_whole: bool,
+    lacks_superuser: bool,
     missing_tablespaces: Vec<String>,
 }
 
@@ -103,6 +104,7 @@ impl Archive {
             list,
             key_order,
             is_whole: plan.is_whole,
+            lacks_superuser: plan.lacks_superuser,
             missing_tablespaces: plan.missing_tablespaces.clone(),
         })
     }
@@ -131,7 +133,11 @@ impl Archive {
             script = self.key_order.with_references(&script);
         }
         let script = without_tablespaces(&standard_statements(&script), &self.missing_tablespaces);
-        Ok(Section::of(with_column_order(script, templates), guarded))
+        Ok(Section::of(
+            with_column_order(script, templates),
+            guarded,
+            self.lacks_superuser,
+        ))
     }
 }
 

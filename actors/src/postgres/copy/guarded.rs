@@ -13,7 +13,7 @@ use pgcapture_engine::{
     codes::initial_copy as codes,
 };
 
-use super::{CopyError, Plan, Target, code_entries::entries_sql};
+use super::{CopyError, Plan, Target, code_entries::entries_sql, superuser_statements};
 use crate::postgres::{Connection, PgError, ddl::NOT_NULL_NAMES, guard, quote_literal};
 
 const CHANGED: &str = include_str!("guarded/changed.sql");
@@ -64,20 +64,20 @@ impl Statement {
 }
 
 impl Section {
-    pub(super) fn of(script: String, guarded: &GuardedEntries) -> Self {
+    pub(super) fn of(script: String, guarded: &GuardedEntries, lacks_superuser: bool) -> Self {
         let steps = steps(&script, guarded);
         let is_guarded = |step: &Step<'_>| matches!(step, Step::Guarded(..));
         let first = steps.iter().position(is_guarded);
         // The borrowed privileges must be returned before the archive's own grants, which follow all definitions.
         let last = steps.iter().rposition(is_guarded);
         let mut statements = Vec::from_iter(Statement::freeing_constraint_names(&script));
-        let is_verbatim = guarded.is_empty() && statements.is_empty();
+        let is_verbatim = guarded.is_empty() && statements.is_empty() && !lacks_superuser;
         for (index, step) in steps.iter().enumerate() {
             if first == Some(index) {
                 statements.extend([guard::INSTALL, INSTALL].map(Statement::of_guard));
             }
             statements.push(Statement {
-                sql: step_sql(step),
+                sql: step_sql(step, lacks_superuser),
                 label: step.label(),
             });
             if last == Some(index) {
@@ -96,9 +96,14 @@ impl Section {
     }
 }
 
-fn step_sql(step: &Step<'_>) -> String {
+fn step_sql(step: &Step<'_>, lacks_superuser: bool) -> String {
     match step {
-        Step::Direct(statement) => (*statement).to_owned(),
+        Step::Direct(statement) => {
+            let replacement = lacks_superuser.then(|| superuser_statements::replacement(statement));
+            replacement
+                .flatten()
+                .unwrap_or_else(|| (*statement).to_owned())
+        }
         Step::Guarded(entry, statements) => format!(
             "CALL pg_temp.pgcapture_restore({}, {}, {}, {}, {})",
             quote_literal(&entry.owner),

@@ -206,6 +206,8 @@ pub struct Plan {
     pub(super) has_labels: bool,
     /// Whether to copy the comments of extensions, which only their owner may set.
     pub(super) has_extension_comments: bool,
+    /// A role that is not a superuser restores the owners and grants of the whole schema.
+    pub(super) lacks_superuser: bool,
 }
 
 impl Plan {

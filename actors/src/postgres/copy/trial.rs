@@ -40,13 +40,18 @@ impl TrialRestore {
         })
     }
 
-    /// Restores the schema in the open transaction of `replica`, and rolls that back.
+    /// Restores the schema in the open transaction of `replica`, and rolls that back. Returns the column that
+    /// `query` has selected in between.
     ///
     /// # Errors
     ///
     /// [`codes::SCHEMA_REJECTED`] for the first statement that fails. The trial cannot continue with
     /// savepoints, because `guarded/install.sql` finds new objects by the top-level transaction ID.
-    pub(in crate::postgres) async fn run(mut self, replica: Connection) -> Result<(), CopyError> {
+    pub(in crate::postgres) async fn run(
+        mut self,
+        replica: Connection,
+        query: &str,
+    ) -> Result<Vec<String>, CopyError> {
         let mut target = Target {
             connection: replica,
         };
@@ -56,11 +61,15 @@ impl TrialRestore {
         let restored = async {
             execute(&mut target, SETTINGS, "the session's settings").await?;
             restore(&mut target, &tables).await?;
-            restore(&mut target, &indexes).await
+            restore(&mut target, &indexes).await?;
+            let selected = target.connection.query_column(query, &[]).await;
+            selected.map_err(CopyError::on_target("inspect the restored schema"))
         };
         let restored = restored.await;
         let undone = target.connection.batch_execute("ROLLBACK").await;
-        restored.and(undone.map_err(CopyError::on_target("roll back")))
+        let selected = restored?;
+        undone.map_err(CopyError::on_target("roll back"))?;
+        Ok(selected)
     }
 
     async fn sections(&mut self, target: &mut Target) -> Result<[Section; 2], CopyError> {

@@ -160,6 +160,11 @@ impl Plan {
             let owns_extensions = replica.query_value(OWNS_EXTENSIONS, &[]).await;
             self.has_extension_comments =
                 owns_extensions.map_err(CopyError::on_target("list the extensions"))?;
+            let lacks_superuser = replica
+                .query_value("SELECT NOT current_setting('is_superuser')::boolean", &[])
+                .await;
+            self.lacks_superuser =
+                lacks_superuser.map_err(CopyError::on_target("check the role's privileges"))?;
         }
         Ok(())
     }

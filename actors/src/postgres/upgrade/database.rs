@@ -223,16 +223,20 @@ impl Database {
     }
 
     /// Creates the `pgcapture` schema with the position table, then runs `ddl` and `insert` in the
-    /// same transaction. Grants the database owner read access to the tables, because `pg_dump` fails
-    /// without it. DDL capture manages the grants of its own tables.
+    /// same transaction.
+    ///
+    /// `pg_dump` fails unless its role may read these tables, so everyone may read those that hold only positions and catalog
+    /// entries. Conflicts show the keys of rows, and are for the database's owner. DDL capture manages the grants of its own tables.
     pub(super) async fn create_pgcapture_objects(
         &mut self,
         ddl: &str,
         insert: Option<(&str, &[&dyn Parameter])>,
     ) -> Result<(), PgError> {
-        let grants = "SELECT 'GRANT USAGE ON SCHEMA pgcapture TO pg_database_owner;' FROM pg_namespace \
+        let grants = "SELECT 'GRANT USAGE ON SCHEMA pgcapture TO PUBLIC;' FROM pg_namespace \
              WHERE nspname = 'pgcapture' AND pg_has_role(nspowner, 'USAGE') \
-             UNION ALL SELECT format('GRANT SELECT ON %s TO pg_database_owner;', oid::regclass) FROM pg_class \
+             UNION ALL SELECT format('GRANT SELECT ON %s TO %s;', oid::regclass, CASE WHEN relname IN ('sources', \
+              'upgrade_identities', 'copies', 'copied_pieces', 'stale_tables', 'hooks', 'source_catalog') \
+              THEN 'PUBLIC' ELSE 'pg_database_owner' END) FROM pg_class \
              WHERE relnamespace = 'pgcapture'::regnamespace AND relkind IN ('r', 'S') AND relname !~ '^ddl_' \
              AND pg_has_role(relowner, 'USAGE')";
         let mute = self.mute().await?;

@@ -25,6 +25,10 @@ const MEMBERS: &str = "SELECT DISTINCT format('%s %I of %I', \
 const INSTALLED: &str =
     "SELECT extname FROM pg_extension WHERE oid >= 16384 AND extname <> 'pgcapture' ORDER BY 1";
 
+/// The extensions that belong to a role other than ours and the superusers, each with that role.
+const OWNED_BY_OTHERS: &str = "SELECT format('%I of role %I', extname, rolname) FROM pg_extension e \
+     JOIN pg_roles r ON r.oid = extowner WHERE NOT rolsuper AND rolname <> current_user ORDER BY 1";
+
 const PROPERTIES: &str = include_str!("extension_properties.sql");
 
 /// The sequences of the extension `$1` that the role may not set.
@@ -49,6 +53,16 @@ pub struct ExtensionFindings {
 }
 
 impl Database {
+    /// Returns the extensions of `source` whose owner does not own them here. `pg_dump` cannot restore an extension's owner.
+    pub async fn disowned_extensions(&mut self, source: &mut Self) -> Result<Vec<String>, PgError> {
+        let all =
+            "SELECT format('%I of role %I', extname, pg_get_userbyid(extowner)) FROM pg_extension";
+        let present = self.column(all, &[]).await?;
+        let mut wanted = source.column(OWNED_BY_OTHERS, &[]).await?;
+        wanted.retain(|it| !present.contains(it));
+        Ok(wanted)
+    }
+
     /// Finds only the missing properties, for a database that already has the extensions of `source`.
     pub async fn compare_extensions(
         &mut self,

@@ -10,6 +10,19 @@ use crate::postgres::{
 const BYPASSES: &str =
     "EXISTS (SELECT FROM pg_roles WHERE rolname = current_user AND (rolsuper OR rolbypassrls))";
 
+/// Returns a query for the privileges that the role lacks on its own tables, because an owner can revoke them from itself. The
+/// fence needs `TRIGGER`, and the applier needs the others.
+pub(super) fn missing_table_privileges() -> String {
+    format!(
+        "SELECT format('%s on %s', string_agg(privilege, ' and ' ORDER BY privilege), {NAME}) AS name FROM {RELATIONS}, \
+         unnest('{{SELECT, INSERT, UPDATE, DELETE, TRUNCATE, TRIGGER}}'::text[]) privilege \
+         WHERE relkind IN ('r', 'p') AND pg_has_role(relowner, 'USAGE') AND NOT has_table_privilege(c.oid, privilege) \
+         AND (relpersistence = 'p' OR privilege = 'TRIGGER') \
+         AND (privilege <> 'TRUNCATE' OR privilege IN (SELECT privilege_type FROM aclexplode(nullif(relacl, '{{}}')))) \
+         GROUP BY n.nspname, c.relname"
+    )
+}
+
 /// Returns a query for the privileges that the role lacks in a database. Each database acts as both
 /// source and replica in turn, so both need all of them. `$1` is the publication.
 pub(super) fn missing_privileges() -> String {
@@ -31,7 +44,9 @@ pub(super) fn missing_privileges() -> String {
              JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'S' AND nspname !~ '^(pg_.*|pgcapture)$' \
              AND NOT (has_table_privilege(c.oid, 'SELECT') AND has_table_privilege(c.oid, 'UPDATE')) \
          UNION SELECT 'BYPASSRLS for ' || {NAME} FROM {RELATIONS} \
-             WHERE relrowsecurity AND relforcerowsecurity AND NOT {BYPASSES}"
+             WHERE relrowsecurity AND relforcerowsecurity AND NOT {BYPASSES} \
+         UNION {}",
+        missing_table_privileges()
     )
 }
 

@@ -1,6 +1,6 @@
 //! The trial restore of `upgrade plan`.
 
-use super::{database::Database, globals::GlobalsScript};
+use super::{database::Database, globals::GlobalsScript, privileges::missing_table_privileges};
 use crate::postgres::{
     Config,
     copy::{CopyError, TrialRestore},
@@ -8,16 +8,19 @@ use crate::postgres::{
 
 impl Database {
     /// Creates the global objects and the source's schema, in a transaction that is rolled back.
-    /// Consumes the session, because the schema's code may have changed its state.
+    /// Consumes the session, because the schema's code may have changed its state. Returns the privileges that the
+    /// role would lack on the restored tables.
     pub async fn try_restore(
         mut self,
         source: &Config,
         publication: &str,
         globals: &GlobalsScript,
-    ) -> Result<(), CopyError> {
+    ) -> Result<Vec<String>, CopyError> {
         let trial = TrialRestore::prepare(source, publication, &mut self.connection).await?;
         let begun = self.begin_globals(globals).await;
         begun.map_err(CopyError::on_target("copy the roles and settings"))?;
-        trial.run(self.connection).await
+        trial
+            .run(self.connection, &missing_table_privileges())
+            .await
     }
 }

@@ -193,7 +193,8 @@ impl Followers {
         let why = match timeout(CLEANUP_TIMEOUT, clean).await {
             Ok(Ok(false)) => return Ok(None),
             Ok(Ok(true)) => {
-                "the schema lists the tables of an unfinished initial copy, which the next copy replaces".to_owned()
+                "the schema lists the tables of an unfinished initial copy; the next `replica add` replaces them, \
+                 but `upgrade start` needs a new, empty database".to_owned()
             }
             Ok(Err(error)) => with_causes(&error),
             Err(_elapsed) => format!("no response within {} s", CLEANUP_TIMEOUT.as_secs()),

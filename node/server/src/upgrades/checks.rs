@@ -396,8 +396,13 @@ async fn check_extensions(
         let check = Check::with_code(CheckSeverity::Warning, &codes::MISSING, text);
         plan.checks.push(check.next(next));
     }
+    let disowned = to.disowned_extensions(from).await?;
     #[rustfmt::skip]
     let reports = [
+        (CheckSeverity::Warning, &codes::NOT_REPLICATED, disowned,
+            "extensions that have another owner in the other database",
+            "to let the role still update or drop an extension, create it as that role in the new database before \
+             the upgrade starts"),
         (CheckSeverity::Warning, &codes::NOT_REPLICATED, findings.missing_members,
             "members of extensions that a new installation lacks, and that are not copied",
             "to have your own objects copied, detach them in the source with ALTER EXTENSION … DROP before \

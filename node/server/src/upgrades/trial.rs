@@ -6,9 +6,12 @@ use pgcapture_actors::{
     postgres::{Config, upgrade::Database},
 };
 use pgcapture_config::check::{Check, CheckSeverity};
-use pgcapture_engine::codes::{
-    initial_copy::{SCHEMA_CHANGED, SCHEMA_REJECTED},
-    upgrade::TRIAL_INCOMPLETE,
+use pgcapture_engine::{
+    apply::upgrade::listed,
+    codes::{
+        initial_copy::{SCHEMA_CHANGED, SCHEMA_REJECTED},
+        upgrade::{NO_PRIVILEGE, TRIAL_INCOMPLETE},
+    },
 };
 use tokio::time::timeout;
 
@@ -29,7 +32,19 @@ pub(super) async fn check_restore(
     let trial = Box::pin(to.try_restore(source, publication, &globals));
     let incomplete = |reason: &str| format!("{}: {reason}", TRIAL_INCOMPLETE.title);
     match timeout(options.trial_timeout, trial).await {
-        Ok(Ok(())) => plan.note("the new database accepted the schema in a trial restore"),
+        Ok(Ok(lacking)) if lacking.is_empty() => {
+            plan.note("the new database accepted the schema in a trial restore")
+        }
+        Ok(Ok(lacking)) => {
+            let text = format!(
+                "privileges that the role would lack in the new database: {}",
+                listed(&lacking)
+            );
+            let next = "on the source, grant them to the table's owner, or to a role that pgcapture's role is a member of \
+                        on the new server";
+            plan.checks
+                .push(Check::with_code(CheckSeverity::Error, &NO_PRIVILEGE, text).next(next));
+        }
         Ok(Err(CopyError::Check { error_code, what }))
             if error_code.code == SCHEMA_REJECTED.code =>
         {

@@ -10,7 +10,7 @@ use tokio::process::Command;
 use crate::{PROGRAM, T};
 
 /// Keeps a switchover from being aborted on a busy machine.
-const LONG_DOWNTIME: &str = "--max-downtime 60s";
+pub(super) const LONG_DOWNTIME: &str = "--max-downtime 60s";
 
 /// Lists every pgcapture object in a database or on its server.
 const OURS: &str = "SELECT concat_ws(' ', (SELECT string_agg(nspname, ' ') FROM pg_namespace WHERE nspname ~ 'pgcapture'), \
@@ -37,9 +37,9 @@ pub(super) fn url_as(role: &str, server: &Server) -> String {
     format!("postgres://{role}@127.0.0.1:{}/postgres", server.port())
 }
 
-async fn dump_as_owner(server: &Server) -> Result<()> {
+pub(super) async fn dump_as(role: &str, server: &Server) -> Result<()> {
     let mut dump = Command::new(server.programs().join("pg_dump"));
-    dump.arg(url_as("owner", server));
+    dump.arg(url_as(role, server));
     let dump = CommandOutput::of(dump).await?;
     ensure!(dump.is_success(), "{}", dump.stderr);
     Ok(())
@@ -89,7 +89,7 @@ async fn upgrade_options_migrate_a_complex_database_from_14_to_18_and_back() -> 
     );
     harness.node.run(&cutover).await?;
     assert_eq!(new.value("TABLE shown").await?, "One");
-    dump_as_owner(&new).await?;
+    dump_as("owner", &new).await?;
     new.sql("UPDATE posts SET title = 'Two'; DELETE FROM events WHERE at = 0")
         .await?;
     harness
@@ -97,7 +97,7 @@ async fn upgrade_options_migrate_a_complex_database_from_14_to_18_and_back() -> 
         .run(&format!("upgrade rollback shop {LONG_DOWNTIME}"))
         .await?;
     assert_eq!(old.value("SELECT slug FROM posts").await?, "two");
-    dump_as_owner(old).await?;
+    dump_as("owner", old).await?;
 
     harness.node.run("upgrade finish shop --yes").await?;
     let identities = "SELECT string_agg(relreplident::text, '' ORDER BY relname) FROM pg_class \

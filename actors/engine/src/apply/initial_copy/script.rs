@@ -30,7 +30,7 @@ pub(super) fn rewritten(script: &str, replacement: impl Fn(&str) -> Option<Strin
 }
 
 /// Returns the name that an identifier of `pg_dump` stands for.
-fn unquoted(identifier: &str) -> String {
+pub(super) fn unquoted(identifier: &str) -> String {
     let inner = identifier
         .strip_prefix('"')
         .and_then(|it| it.strip_suffix('"'));

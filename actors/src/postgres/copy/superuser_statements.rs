@@ -1,0 +1,36 @@
+//! Lets a role that is not a superuser restore owners and grantors.
+
+use pgcapture_engine::apply::initial_copy::SuperuserStatement;
+
+use crate::postgres::{quote_ident, quote_literal};
+
+/// Returns the statement to run instead of `statement`, if that needs a superuser.
+pub(super) fn replacement(statement: &str) -> Option<String> {
+    let run = |sql: &str| format!("EXECUTE {};", quote_literal(sql));
+    let block = match SuperuserStatement::parse(statement)? {
+        SuperuserStatement::Grantor(sql) => return Some(sql),
+        // The checks before the copy require a membership in every other owner of this schema.
+        SuperuserStatement::PublicOwner { owner } => format!(
+            "BEGIN IF EXISTS (SELECT FROM pg_roles WHERE rolname = {} AND pg_has_role(oid, 'MEMBER')) THEN {} END IF; END",
+            quote_literal(&owner),
+            run(statement)
+        ),
+        SuperuserStatement::ObjectOwner { schema, owner } => {
+            let (privilege, role) = (
+                format!("CREATE ON SCHEMA {}", quote_ident(&schema)),
+                quote_ident(&owner),
+            );
+            format!(
+                "DECLARE is_lent boolean := EXISTS (SELECT FROM pg_namespace WHERE nspname = {} \
+                  AND pg_has_role(nspowner, 'USAGE') AND NOT has_schema_privilege({}::name, oid, 'CREATE')); \
+                 BEGIN IF is_lent THEN {} END IF; {} IF is_lent THEN {} END IF; END",
+                quote_literal(&schema),
+                quote_literal(&owner),
+                run(&format!("GRANT {privilege} TO {role}")),
+                run(statement),
+                run(&format!("REVOKE {privilege} FROM {role}"))
+            )
+        }
+    };
+    Some(format!("DO {}", quote_literal(&block)))
+}

@@ -1,0 +1,79 @@
+//! Upgrades in which pgcapture's role is not a superuser, as on a managed service.
+
+use pgcapture_harness::{Harness, Result, Server};
+
+use super::complete::{LONG_DOWNTIME, dump_as, servers, url_as};
+
+const ROLES: &str = "CREATE ROLE own; CREATE ROLE app; CREATE ROLE other; CREATE ROLE backup LOGIN; \
+     CREATE ROLE keeper LOGIN REPLICATION IN ROLE pg_signal_backend, own, app; \
+     GRANT SET ON PARAMETER session_replication_role TO keeper; ALTER DATABASE postgres OWNER TO keeper; \
+     GRANT CREATE ON DATABASE postgres TO own";
+
+const SCHEMA: &str = "CREATE SCHEMA s AUTHORIZATION own; SET ROLE own; CREATE TABLE s.t (id int PRIMARY KEY); RESET ROLE";
+
+/// Captures `schema` without DDL. Before PostgreSQL 15, only a superuser may set `session_replication_role`.
+async fn managed(schema: &str) -> Result<Option<(Harness, Server)>> {
+    let Some(old) = Server::setup().with_major(15..)? else {
+        return Ok(None);
+    };
+    let (mut harness, new) = servers(old, Server::setup().newer()).await?;
+    for (name, server) in [("URL", &harness.server), ("NEW", &new)] {
+        server.sql(ROLES).await?;
+        harness.node.set(name, &url_as("keeper", server));
+    }
+    let schema = format!("{SCHEMA}; {schema}");
+    harness
+        .captures(&schema, "--tables '*.*' --ddl off")
+        .await?;
+    Ok(Some((harness, new)))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn owners_and_grantors_are_restored_and_backups_keep_working() -> Result<()> {
+    let schema = "ALTER SCHEMA public OWNER TO postgres; GRANT USAGE ON SCHEMA s TO app, backup; \
+         CREATE TABLE s.keyless (id int, v int); ALTER TABLE s.keyless OWNER TO app; \
+         CREATE STATISTICS s.x ON id, v FROM s.keyless; ALTER STATISTICS s.x OWNER TO app; \
+         GRANT SELECT ON s.keyless TO backup; GRANT SELECT ON s.t TO app WITH GRANT OPTION; \
+         SET ROLE app; GRANT SELECT ON s.t TO backup; SET ROLE own; CREATE EXTENSION ltree SCHEMA s";
+    let Some((harness, new)) = managed(schema).await? else {
+        return Ok(());
+    };
+    let commands = format!(
+        "upgrade plan shop --to $NEW --replica-identity-full # ltree of role own … accepted the schema
+         upgrade start shop --to $NEW --replica-identity-full
+         upgrade cutover shop {LONG_DOWNTIME} # cutover, done"
+    );
+    harness.node.run(&commands).await?;
+    let rights = "SELECT concat(has_schema_privilege('app', 's', 'CREATE'), ' ', relacl::text ~ 'backup=r/app') \
+         FROM pg_class WHERE oid = 's.t'::regclass";
+    assert_eq!(new.value(rights).await?, "f t");
+    dump_as("backup", &new).await?;
+    let rollback = format!("upgrade rollback shop {LONG_DOWNTIME}");
+    harness.node.run(&rollback).await?;
+    dump_as("backup", &harness.server).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_plan_names_the_privileges_that_an_owner_has_revoked_from_itself() -> Result<()> {
+    let schema = "REVOKE UPDATE, TRUNCATE, TRIGGER ON s.t FROM own";
+    let Some((harness, _new)) = managed(schema).await? else {
+        return Ok(());
+    };
+    let (old, node) = (&harness.server, &harness.node);
+    let plan = "upgrade plan shop --to $NEW # 3: 1 check(s) failed";
+    // Nobody may truncate the table, so the applier will not have to.
+    let report = node.run(plan).await?.stdout;
+    assert!(
+        report.contains("lacks in the source: TRIGGER and UPDATE on s.t"),
+        "{report}"
+    );
+    old.sql("GRANT ALL ON s.t TO other; GRANT other TO keeper")
+        .await?;
+    let report = node.run(plan).await?.stdout;
+    assert!(
+        report.contains("in the new database: TRIGGER and TRUNCATE and UPDATE on s.t"),
+        "{report}"
+    );
+    old.sql("GRANT ALL ON s.t TO own").await?;
+    node.run("upgrade plan shop --to $NEW").await.map(drop)
+}
