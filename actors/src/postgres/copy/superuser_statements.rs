@@ -15,6 +15,12 @@ pub(super) fn replacement(statement: &str) -> Option<String> {
             quote_literal(&owner),
             run(statement)
         ),
+        // The schema comparison names a comment that differs.
+        SuperuserStatement::PublicComment => format!(
+            "BEGIN IF EXISTS (SELECT FROM pg_namespace WHERE nspname = 'public' AND pg_has_role(nspowner, 'USAGE')) \
+             THEN {} END IF; END",
+            run(statement)
+        ),
         SuperuserStatement::ObjectOwner { schema, owner } => {
             let (privilege, role) = (
                 format!("CREATE ON SCHEMA {}", quote_ident(&schema)),

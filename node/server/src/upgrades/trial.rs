@@ -33,7 +33,7 @@ pub(super) async fn check_restore(
     let incomplete = |reason: &str| format!("{}: {reason}", TRIAL_INCOMPLETE.title);
     match timeout(options.trial_timeout, trial).await {
         Ok(Ok(lacking)) if lacking.is_empty() => {
-            plan.note("the new database accepted the schema in a trial restore")
+            plan.note("the new database accepted the schema in a trial restore");
         }
         Ok(Ok(lacking)) => {
             let text = format!(

@@ -30,7 +30,8 @@ async fn managed(schema: &str) -> Result<Option<(Harness, Server)>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn owners_and_grantors_are_restored_and_backups_keep_working() -> Result<()> {
-    let schema = "ALTER SCHEMA public OWNER TO postgres; GRANT USAGE ON SCHEMA s TO app, backup; \
+    let schema = "ALTER SCHEMA public OWNER TO postgres; GRANT ALL ON SCHEMA public TO public; \
+         GRANT USAGE ON SCHEMA s TO app, backup; \
          CREATE TABLE s.keyless (id int, v int); ALTER TABLE s.keyless OWNER TO app; \
          CREATE STATISTICS s.x ON id, v FROM s.keyless; ALTER STATISTICS s.x OWNER TO app; \
          GRANT SELECT ON s.keyless TO backup; GRANT SELECT ON s.t TO app WITH GRANT OPTION; \
@@ -38,6 +39,8 @@ async fn owners_and_grantors_are_restored_and_backups_keep_working() -> Result<(
     let Some((harness, new)) = managed(schema).await? else {
         return Ok(());
     };
+    new.sql("ALTER SCHEMA public OWNER TO postgres; GRANT ALL ON SCHEMA public TO public")
+        .await?;
     let commands = format!(
         "upgrade plan shop --to $NEW --replica-identity-full # ltree of role own … accepted the schema
          upgrade start shop --to $NEW --replica-identity-full

@@ -9,6 +9,8 @@ pub enum SuperuserStatement {
     ObjectOwner { schema: String, owner: String },
     /// Before PostgreSQL 15, the first superuser owns the schema `public`.
     PublicOwner { owner: String },
+    /// Only the owner of the schema `public` can set its comment.
+    PublicComment,
     /// Changes the session's authorization for a grant by another grantor. This statement changes only its role.
     Grantor(String),
 }
@@ -19,6 +21,9 @@ impl SuperuserStatement {
     pub fn parse(statement: &str) -> Option<Self> {
         if let Some(role) = statement.strip_prefix("SET SESSION AUTHORIZATION ") {
             return Some(Self::Grantor(format!("SET ROLE {role}")));
+        }
+        if statement.starts_with(r#"COMMENT ON SCHEMA "public" "#) {
+            return Some(Self::PublicComment);
         }
         if statement == "RESET SESSION AUTHORIZATION" {
             return Some(Self::Grantor("RESET ROLE".to_owned()));
