@@ -193,3 +193,29 @@ async fn a_huge_transaction_is_delivered_with_bounded_memory() -> Result<()> {
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn common_values_keep_their_bytes_after_a_fallback_to_the_text_format() -> Result<()> {
+    let values = r#"'-1234.56'::money AS price, '{1.5,NULL}'::money[] AS prices, '{{1,2},{3,NULL}}'::int[] AS grid,
+         '{}'::int8[] AS empty, ARRAY['', 'NULL', 'a "b" \ {c},', 'é'] AS texts, ARRAY['{"a": [1]}'::jsonb] AS documents,
+         '{1.50,NaN}'::numeric[] AS numbers, ARRAY[now()] AS times, ARRAY[gen_random_uuid()] AS ids, '{"\\x00ff"}'::bytea[] AS bytes,
+         tstzrange(now(), NULL) AS since, '(1,5]'::int4range AS span, 'empty'::numrange AS nothing"#;
+    let schema = format!(
+        "ALTER DATABASE postgres SET TimeZone = 'Asia/Kolkata'; \
+         CREATE TABLE t AS SELECT 0 AS id, NULL::aclitem[] AS acl, '[0:1]={{1,2}}'::int[] AS shifted, {values}; \
+         ALTER TABLE t REPLICA IDENTITY FULL"
+    );
+    let harness = Harness::of(PROGRAM, &schema).await?;
+    let mut consumer = harness.node.join("shop", &[]).await?;
+    harness.server.sql("UPDATE t SET id = 1").await?;
+    let binary = consumer.next().await?;
+    harness.server.sql("UPDATE t SET acl = '{}'").await?;
+    let converted = consumer.next().await?;
+    assert_eq!(
+        value(&converted, 2),
+        Some(Value::Text("[0:1]={1,2}".to_owned()))
+    );
+    let columns = |message: CaptureMessage| message.change.map(|mut it| it.new.split_off(3));
+    assert_eq!(columns(converted), columns(binary));
+    Ok(())
+}

@@ -2,8 +2,8 @@
 //!
 //! If a stream is not available in binary format, every column arrives as text. The most common
 //! types are converted back to binary, so that consumers see the same values as from
-//! any other source. Other types stay text in the stream. The client also converts intervals, arrays
-//! and ranges, when a consumer decodes them.
+//! any other source. Other types stay text in the stream. The client also converts intervals, and other
+//! arrays and ranges, when a consumer decodes them.
 //!
 //! The input is PostgreSQL's own output under pgcapture's session settings: ISO dates and
 //! hexadecimal `bytea`.
@@ -34,6 +34,7 @@ pub fn put(type_oid: u32, text: &str, out: &mut Vec<u8>) -> Option<()> {
         26 => out.extend(parsed::<u32>(text)?.to_be_bytes()),
         700 => out.extend(parsed::<f32>(text)?.to_be_bytes()),
         701 => out.extend(parsed::<f64>(text)?.to_be_bytes()),
+        790 => out.extend(money(text)?.to_be_bytes()),
         1082 => out.extend(date(text)?.to_be_bytes()),
         1083 => out.extend(time(text)?.to_be_bytes()),
         1114 | 1184 => out.extend(timestamp(text)?.to_be_bytes()),
@@ -46,6 +47,13 @@ pub fn put(type_oid: u32, text: &str, out: &mut Vec<u8>) -> Option<()> {
 
 fn parsed<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok()
+}
+
+/// In every locale, the digits of `money` are those of the stored integer.
+fn money(text: &str) -> Option<i64> {
+    let sign = text.contains(['-', '\u{2212}', '(']).then_some('-');
+    let digits = text.chars().filter(char::is_ascii_digit);
+    parsed(&String::from_iter(sign.into_iter().chain(digits)))
 }
 
 /// Appends the bytes that pairs of hexadecimal digits denote.
@@ -221,6 +229,23 @@ mod tests {
     fn binary(oid: u32, text: &str) -> Option<Vec<u8>> {
         let mut out = Vec::new();
         put(oid, text, &mut out).map(|()| out)
+    }
+
+    #[test]
+    fn money_is_read_in_every_locale() {
+        for (text, cents) in [
+            ("$0.05", 5),
+            ("1.234,56 €", 123_456),
+            ("(HK$12.34)", -1234),
+            ("-$92,233,720,368,547,758.08", i64::MIN),
+        ] {
+            assert_eq!(
+                binary(790, text),
+                Some(cents.to_be_bytes().to_vec()),
+                "{text}"
+            );
+        }
+        assert_eq!(binary(790, "$"), None);
     }
 
     #[test]

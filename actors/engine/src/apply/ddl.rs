@@ -108,7 +108,7 @@ pub fn tag_of(change: &Change<'_>) -> String {
     let tags = change.new.iter().find(|field| field.name == "tags");
     let array = match tags.map(|field| field.value) {
         Some(Value::Binary(array)) => array,
-        // A source that has fallen back to the text format sends `{"CREATE TABLE",GRANT}`. Tags consist only of words.
+        // After `PGC-S20`, an earlier release has stored `{"CREATE TABLE",GRANT}`. Tags consist only of words.
         Some(Value::Text(array)) => {
             return String::from_utf8_lossy(array)
                 .replace(['{', '}', '"'], "")

@@ -308,9 +308,11 @@ pub const BINARY_MISSING: ErrorCode = ErrorCode {
     text: "PostgreSQL sends columns of such a type as text, and other columns in binary format. However, an \
            array, composite or range that contains such a type only appears to have a binary format, and a \
            single such value ends a binary stream. From then on, PostgreSQL sends every column as text. \
-           Common types are converted back to binary, and other types remain text until the source \
-           restarts.",
-    next: "No action is needed. Exclude the table if you need uncommon types in other tables in binary format.",
+           Common built-in types, and their arrays and ranges, are converted back to binary. Other types, such \
+           as composites and arrays of enums, remain text until the source restarts. In JSON such a value is a \
+           string, and its keyed hash can differ from that of its binary form.",
+    next: "Exclude the table if other tables use such types in keys, in hashed columns or in JSON output. If a \
+           composite contains money, give each replica's database the source's lc_monetary.",
 };
 
 pub const CONNECTION_LOST: ErrorCode = ErrorCode {
@@ -326,8 +328,8 @@ pub const SERVER_UNAVAILABLE: ErrorCode = ErrorCode {
     code: "PGC-S22",
     title: "PostgreSQL is temporarily unavailable",
     text: "The server is starting, shutting down or recovering, or has run out of connections or memory.",
-    next: "No action is needed; the connection is retried automatically. If the error persists, check the \
-           server log.",
+    next: "Sources and replicas reconnect automatically. If a command has failed, run it again. If the error \
+           persists, check the server log and the connection limits.",
 };
 
 pub const MESSAGE_TOO_LARGE: ErrorCode = ErrorCode {

@@ -7,6 +7,7 @@
 
 pub(crate) mod byte_reader;
 mod names;
+mod text_values;
 mod types;
 mod values;
 
@@ -175,7 +176,7 @@ impl Transcoder {
 
     /// Writes the format byte and the value of a column that arrived in text format.
     fn text(&mut self, type_oid: u32, text: &[u8]) {
-        match values::from_text(&self.shapes, type_oid, text) {
+        match text_values::to_binary(&self.shapes, type_oid, text) {
             Some(binary) => {
                 self.message.push(b'b');
                 self.value(Some(type_oid), &binary);

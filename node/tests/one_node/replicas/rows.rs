@@ -64,6 +64,12 @@ async fn money_keeps_its_value_between_locales() -> Result<()> {
         return skip("needs the locale de_DE.utf8");
     }
     pair.follow("").await?;
+    // The new column makes the source fall back to the text format.
+    let as_text = "ALTER TABLE t ADD acl aclitem[]; INSERT INTO t (id, acl) VALUES (2, '{}')";
+    pair.harness.server.sql(as_text).await?;
+    pair.replica
+        .until("SELECT sum(price::numeric) FROM t", "2469.00")
+        .await?;
     pair.harness.node.run("replica verify r1").await.map(drop)
 }
 

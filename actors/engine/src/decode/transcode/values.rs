@@ -3,18 +3,16 @@
 //! The layouts are those of PostgreSQL's send functions. The length prefixes that enclose a text
 //! are recomputed.
 
-use pgcapture_values::{array::RawArray, from_text};
+use pgcapture_values::array::RawArray;
 
 use super::{Shape, Shapes, byte_reader::ByteReader};
 use crate::decode::charset::Charset;
 
 /// Maximum nesting depth of types. PostgreSQL allows no cycles, but malformed data could imitate
 /// one.
-const DEPTH_MAX: u32 = 32;
+pub(super) const DEPTH_MAX: u32 = 32;
 /// The `tsquery` item type of a lexeme.
 const WORD: u8 = 1;
-/// The only existing version of the versioned binary formats.
-const VERSION: u8 = 1;
 /// The `tsquery` phrase operator, which is followed by a distance.
 const PHRASE: u8 = 4;
 
@@ -44,32 +42,6 @@ pub(super) fn put(
         return None;
     }
     writer.unknown
-}
-
-/// Converts a value from text format to binary format, without changing its encoding. Returns
-/// `None` for an unsupported type.
-pub(super) fn from_text(shapes: &Shapes, oid: u32, text: &[u8]) -> Option<Vec<u8>> {
-    let mut oid = oid;
-    for _ in 0..DEPTH_MAX {
-        match shapes.of(oid) {
-            Shape::Domain(base) => oid = base,
-            Shape::Text => return Some(text.to_vec()),
-            Shape::VersionedText => return Some([&[VERSION], text].concat()),
-            Shape::Opaque => {
-                let mut binary = Vec::with_capacity(text.len());
-                from_text::put(oid, std::str::from_utf8(text).ok()?, &mut binary)?;
-                return Some(binary);
-            }
-            Shape::Array
-            | Shape::Composite
-            | Shape::Range(_)
-            | Shape::Multirange(_)
-            | Shape::Hstore
-            | Shape::Tsvector
-            | Shape::Tsquery => return None,
-        }
-    }
-    None
 }
 
 struct Writer<'a> {
