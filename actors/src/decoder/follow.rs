@@ -207,6 +207,9 @@ impl SlotReader {
             if !self.form.is_converted {
                 connection.read_as_stored().await?;
             }
+            if !self.form.is_binary {
+                connection.use_utc().await?;
+            }
             self.guard
                 .begin_session(connection.server_version(), options.start);
             match connection.start_replication(&options).await {

@@ -182,6 +182,11 @@ impl Connection {
         self.batch_execute(AS_STORED).await
     }
 
+    /// Makes the server print times in UTC, as pgcapture prints their binary format.
+    pub async fn use_utc(&mut self) -> Result<(), PgError> {
+        self.batch_execute("SET TimeZone = 'UTC'").await
+    }
+
     /// Makes the server end this session soon after the client disconnects, even during a long
     /// statement that produces no output. This releases the session's resources.
     pub async fn enable_disconnect_check(&mut self) -> Result<(), PgError> {

@@ -265,6 +265,9 @@ async fn connect(config: &Config, options: &SlotCopyOptions) -> Result<Connectio
     if !options.is_converted {
         connection.read_as_stored().await?;
     }
+    if !options.binary {
+        connection.use_utc().await?;
+    }
     Ok(connection)
 }
 

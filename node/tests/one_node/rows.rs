@@ -202,7 +202,7 @@ async fn common_values_keep_their_bytes_after_a_fallback_to_the_text_format() ->
          tstzrange(now(), NULL) AS since, '(1,5]'::int4range AS span, 'empty'::numrange AS nothing"#;
     let schema = format!(
         "ALTER DATABASE postgres SET TimeZone = 'Asia/Kolkata'; \
-         CREATE TABLE t AS SELECT 0 AS id, NULL::aclitem[] AS acl, '[0:1]={{1,2}}'::int[] AS shifted, {values}; \
+         CREATE TABLE t AS SELECT 0 AS id, NULL::aclitem[] AS acl, '[0:0]={{2030-01-01Z}}'::timestamptz[] AS shifted, {values}; \
          ALTER TABLE t REPLICA IDENTITY FULL"
     );
     let harness = Harness::of(PROGRAM, &schema).await?;
@@ -213,7 +213,9 @@ async fn common_values_keep_their_bytes_after_a_fallback_to_the_text_format() ->
     let converted = consumer.next().await?;
     assert_eq!(
         value(&converted, 2),
-        Some(Value::Text("[0:1]={1,2}".to_owned()))
+        Some(Value::Text(
+            r#"[0:0]={"2030-01-01 00:00:00+00"}"#.to_owned()
+        ))
     );
     let columns = |message: CaptureMessage| message.change.map(|mut it| it.new.split_off(3));
     assert_eq!(columns(converted), columns(binary));
