@@ -218,7 +218,7 @@ pub async fn change_ddl_capture(connection: &mut Connection, sql: &str) -> Resul
 /// Dry-runs the installation, and returns the server's error message if it fails. A dry run is
 /// needed because managed services differ in who may create event triggers.
 pub async fn dry_run_ddl_capture(connection: &mut Connection) -> Result<Option<String>, PgError> {
-    // Compiling the functions tests no privilege, and takes a third of the time.
+    // Compiling the functions tests no privilege, and takes about a quarter of the time.
     let sql = format!("SET LOCAL check_function_bodies = off; {}", *INSTALL);
     dry_run(connection, &sql).await
 }

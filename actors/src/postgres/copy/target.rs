@@ -221,7 +221,7 @@ impl Target {
         if plan.is_whole {
             return Ok(());
         }
-        // An earlier replica of this database may have had the same name.
+        // An earlier attempt at this copy may have recorded a handover of objects that have been dropped since.
         let reset = format!(
             "{CREATE_HANDOVERS}; {}; DELETE FROM pgcapture.handovers WHERE source = {}",
             grant_to_owner_sql(&["handovers"]),

@@ -64,7 +64,7 @@ async fn the_plan_names_the_privileges_that_an_owner_has_revoked_from_itself() -
     };
     let (old, node) = (&harness.server, &harness.node);
     let plan = "upgrade plan shop --to $NEW # 3: 1 check(s) failed";
-    // Nobody may truncate the table, so the applier will not have to.
+    // No role has TRUNCATE on the table, so the applier does not need that privilege.
     let report = node.run(plan).await?.stdout;
     assert!(
         report.contains("lacks in the source: TRIGGER and UPDATE on s.t"),
