@@ -49,8 +49,9 @@ fn parsed<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok()
 }
 
-/// In every locale, the digits of `money` are those of the stored integer.
-fn money(text: &str) -> Option<i64> {
+/// Parses `money` into the stored integer, whose digits are those of the text in every locale.
+#[must_use]
+pub fn money(text: &str) -> Option<i64> {
     let sign = text.contains(['-', '\u{2212}', '(']).then_some('-');
     let digits = text.chars().filter(char::is_ascii_digit);
     parsed(&String::from_iter(sign.into_iter().chain(digits)))

@@ -167,15 +167,13 @@ impl Values {
         Ok(())
     }
 
-    /// In every locale, the digits of `money` are those of the stored integer.
     fn money(&mut self, text: &str, out: &mut String) -> Result<(), Problem> {
         if text.starts_with("\\x") {
             return Err(Problem::Malformed);
         }
-        self.bytes.clear();
-        self.bytes.extend(text.contains(['-', '(']).then_some(b'-'));
-        self.bytes.extend(text.bytes().filter(u8::is_ascii_digit));
-        let cents = Decimal::parse(utf8(&self.bytes)?)?;
+        let cents = from_text::money(text).ok_or(Problem::Malformed)?;
+        let mut digits = itoa::Buffer::new();
+        let cents = Decimal::parse(digits.format(cents))?;
         self.unscaled.write(cents, 0, out)
     }
 
