@@ -57,11 +57,7 @@ impl<'a> StandIns<'a> {
         if stand_ins.needs_handover(session).await? {
             if let Some(obstacle) = session.stand_in_obstacle().await? {
                 let (log, code) = (options.id.as_str(), NO_STAND_INS.code);
-                warn!(
-                    log,
-                    code,
-                    "the source's DDL and code run with the privileges of the replica's role, because {obstacle}"
-                );
+                warn!(log, code, "{obstacle}");
                 return Ok(None);
             }
             // A superuser's session instead transfers each such table before it writes it, which needs no source.

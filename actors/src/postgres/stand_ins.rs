@@ -37,11 +37,13 @@ pub(super) const CREATE_HANDOVERS: &str =
 const IDENTITY: &str =
     "CASE kind WHEN 'DATABASE' THEN '' ELSE (pg_identify_object(classid, objid, 0)).identity END";
 
-/// Returns why the role of this session on a replica cannot have stand-ins, or `None` if it can.
+/// Returns a warning with the cause if the role of this session on a replica cannot have stand-ins.
 pub(super) async fn obstacle(replica: &mut Connection) -> Result<Option<String>, PgError> {
-    replica
+    let cause: Option<String> = replica
         .query_value(OBSTACLE, &[&NAME_PATTERN, &REPLAY_ROLE, &GROUP])
-        .await
+        .await?;
+    let effect = "the source's DDL and code run with the privileges of the replica's role";
+    Ok(cause.map(|cause| format!("{effect}, because {cause}")))
 }
 
 /// Returns the statement that adds change log `id` to [`CREATE_HANDOVERS`].

@@ -45,7 +45,7 @@ pub(crate) struct Claim<'a> {
 
 /// These methods require a session with no statements in flight.
 impl Session {
-    /// Returns why the session's role cannot have stand-ins, or `None` if it can.
+    /// Returns a warning with the cause if the session's role cannot have stand-ins.
     pub(crate) async fn stand_in_obstacle(&mut self) -> Result<Option<String>, PgError> {
         obstacle(&mut self.connection).await
     }
