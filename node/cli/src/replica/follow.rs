@@ -64,6 +64,17 @@ async fn follow(
                 }
                 screen.show(&replica);
             }
+            Err(failure) if failure.exit == 4 => {
+                let text =
+                    format!("replica {name} was removed before its initial copy had finished");
+                let next =
+                    "no action is needed if you cancelled it; otherwise add it again".to_owned();
+                return Err(Failure {
+                    text,
+                    next,
+                    ..failure
+                });
+            }
             // Exit code 6 means that the node is unreachable. Any other failure is the node's
             // response.
             Err(failure) if failure.exit != 6 => return Err(failure),
