@@ -14,6 +14,8 @@ mod write;
 
 use std::{fmt, path::PathBuf, time::Duration};
 
+use pgcapture_engine::slot::fence::SessionOwner;
+
 use pgcapture_engine::cluster::SecretRef;
 
 pub(super) use self::choices::{LoginOptions, TcpOptions, TlsOptions};
@@ -56,6 +58,7 @@ pub struct Config {
     pub(super) unpinned: &'static [&'static str],
     /// Session settings, which override those of the role and the database.
     pub(super) settings: Vec<(String, String)>,
+    pub(super) owner: Option<SessionOwner>,
 }
 
 /// One candidate server address. Hosts are tried in order.
@@ -125,6 +128,7 @@ impl Config {
             options: String::new(),
             unpinned: &[],
             settings: Vec::new(),
+            owner: None,
         }
     }
 
@@ -155,6 +159,13 @@ impl Config {
     #[must_use]
     pub fn with_application_name(mut self, name: impl Into<String>) -> Self {
         self.application_name = name.into();
+        self
+    }
+
+    /// Lets a later owner of the same job terminate the sessions, with [`super::former_sessions::terminate`].
+    #[must_use]
+    pub const fn with_owner(mut self, owner: SessionOwner) -> Self {
+        self.owner = Some(owner);
         self
     }
 

@@ -31,7 +31,7 @@ pub(in crate::postgres) mod wire;
 use std::{collections::BTreeMap, io, slice, time::Duration};
 
 use futures_util::FutureExt as _;
-use pgcapture_engine::codes::source::POOLER;
+use pgcapture_engine::{codes::source::POOLER, slot::fence::SessionOwner};
 use rand::seq::SliceRandom as _;
 use socket2::SockAddr;
 use tokio::time::timeout;
@@ -60,6 +60,9 @@ const AS_STORED: &str = "SET client_encoding = 'SQL_ASCII'";
 /// How often the server checks that the client is still connected while a statement produces no
 /// output. Each check costs one system call. Without it, the server notices only at its next send.
 const CLIENT_CHECK_INTERVAL: &str = "1s";
+/// Makes the server notice within a minute that the node's machine is gone. The system's default is two hours.
+const KEEPALIVES: &str =
+    "SET tcp_keepalives_idle = 30; SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 3";
 /// How long the server waits for each terminated session to exit. A decoding session checks for
 /// interrupts after every WAL record.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -85,11 +88,24 @@ impl Connection {
             for endpoint in endpoints(config) {
                 last = match endpoint.connect(config, replication, *target).boxed().await {
                     Err(error) if is_host_specific(&error) => error,
-                    result => return result,
+                    result => return result?.mark(config.owner).boxed().await,
                 };
             }
         }
         Err(last)
+    }
+
+    /// Takes the lock by which the next owner of a job finds this session.
+    async fn mark(mut self, owner: Option<SessionOwner>) -> Result<Self, PgError> {
+        let Some(SessionOwner { job, epoch }) = owner else {
+            return Ok(self);
+        };
+        let lock = format!("SELECT pg_catalog.pg_try_advisory_lock_shared({job}, {epoch})");
+        match self.batch_execute(&lock).await {
+            // An administrator may have revoked the function. The job itself does not need it.
+            Err(error) if !error.has_sqlstate("42501") => Err(error),
+            Ok(()) | Err(_) => Ok(self),
+        }
     }
 
     /// Runs one statement with bound parameters through tokio-postgres, and returns its rows. The
@@ -187,10 +203,12 @@ impl Connection {
         self.batch_execute("SET TimeZone = 'UTC'").await
     }
 
-    /// Makes the server end this session soon after the client disconnects, even during a long
-    /// statement that produces no output. This releases the session's resources.
+    /// Makes the server end this session soon after the client disconnects or becomes unreachable,
+    /// even during a long statement that produces no output. This releases the session's resources.
     pub async fn enable_disconnect_check(&mut self) -> Result<(), PgError> {
-        let probe = format!("SET client_connection_check_interval = '{CLIENT_CHECK_INTERVAL}'");
+        let probe = format!(
+            "{KEEPALIVES}; SET client_connection_check_interval = '{CLIENT_CHECK_INTERVAL}'"
+        );
         match self.batch_execute(&probe).await {
             // Servers on platforms that cannot detect a disconnect reject this setting.
             Ok(()) | Err(PgError::Server(_)) => Ok(()),

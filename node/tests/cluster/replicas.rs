@@ -2,6 +2,7 @@
 //! position.
 
 use pgcapture_harness::{Numbers, Result, Server};
+use rustix::process::Signal;
 
 use crate::support::clusters::captured;
 
@@ -36,4 +37,39 @@ async fn the_next_owner_resumes_from_the_replicas_position() -> Result<()> {
         .await?;
     assert!(consumer.take_until(last).await?.into_iter().eq(1..=last));
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_next_owner_terminates_the_sessions_of_a_frozen_owner() -> Result<()> {
+    let (cluster, owner, other) = captured("").await?;
+    let (source, replica) = (&cluster.server, Server::start().await?);
+    let node = cluster.node(other);
+    let url = replica.url("postgres");
+    node.run(&format!(
+        "replica add r1 --source shop --follow --url {url}"
+    ))
+    .await?;
+    // The comparison locks the table on the source, and then waits on the replica.
+    let locker = replica.session("postgres").await?;
+    locker.sql("BEGIN; LOCK t").await?;
+    let failover = async {
+        let waiting =
+            "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = 't'::regclass";
+        replica.until(waiting, "1").await?;
+        cluster.node(owner).signal(Signal::STOP)?;
+        locker.sql("COMMIT").await?;
+        let verifying =
+            "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'pgcapture/verify'";
+        source.until(verifying, "0").await?;
+        source
+            .sql("ALTER TABLE t ADD late int; INSERT INTO t (id, late) VALUES (-1, 7)")
+            .await?;
+        replica
+            .until("SELECT to_jsonb(t) ->> 'late' FROM t WHERE id = -1", "7")
+            .await
+    };
+    tokio::select! {
+        result = failover => result,
+        ended = cluster.node(owner).run("replica verify r1") => panic!("{ended:?}"),
+    }
 }

@@ -5,8 +5,9 @@
 //! the slot reads the name of its current holder. It terminates an older epoch of the same cluster,
 //! and leaves every other client running.
 //!
-//! The name is not a security mechanism. It only keeps cooperating clients from terminating each
-//! other.
+//! The sessions of a logical replica keep their names, and have a [`SessionOwner`] instead.
+//!
+//! Neither is a security mechanism. They only keep cooperating clients from terminating each other.
 
 use std::fmt;
 
@@ -30,6 +31,36 @@ pub struct ClusterId(pub u32);
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:08x}", self.0)
+    }
+}
+
+/// The job and the epoch that a session works for, as the two keys of a shared advisory lock. The job's next owner finds
+/// the sessions of a frozen or unreachable node by that lock, and terminates them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SessionOwner {
+    pub job: i32,
+    /// The low 31 bits of the epoch. A restore makes epochs larger than that.
+    pub epoch: i32,
+}
+
+/// Epochs are compared modulo 2³¹, so a larger distance leaves their order unknown.
+const EPOCH_DISTANCE_MAX: i32 = 1 << 20;
+
+impl SessionOwner {
+    /// `job` must be unique among all clusters that use a database. Both keys are positive, so that `pg_locks` shows
+    /// the same numbers.
+    #[must_use]
+    pub fn new(job: &str, epoch: Epoch) -> Self {
+        Self {
+            job: (crc32c::crc32c(job.as_bytes()) >> 1).cast_signed(),
+            epoch: i32::try_from(epoch.0 % (1 << 31)).unwrap_or_default(),
+        }
+    }
+
+    /// Returns whether a session of the same job with this `epoch` belongs to an earlier owner.
+    #[must_use]
+    pub fn supersedes(self, epoch: i32) -> bool {
+        (1..=EPOCH_DISTANCE_MAX).contains(&(self.epoch.wrapping_sub(epoch) & i32::MAX))
     }
 }
 
@@ -164,6 +195,16 @@ mod tests {
             let text = name.to_string();
             prop_assert!(text.len() <= NAME_BYTES_MAX && text.is_ascii(), "{}", text);
             prop_assert_eq!(AgentName::parse(&text), Some(name));
+        }
+    }
+
+    #[test]
+    fn a_session_owner_supersedes_only_earlier_epochs() {
+        for epoch in [2, 1 << 31, 1_800_000_000_000] {
+            let owner = |epoch| SessionOwner::new("shop/r1/1", Epoch(epoch));
+            let superseded =
+                [epoch - 1, epoch, epoch + 1].map(|it| owner(epoch).supersedes(owner(it).epoch));
+            assert_eq!(superseded, [true, false, false], "{epoch}");
         }
     }
 }

@@ -42,7 +42,11 @@ impl Stream {
     /// Connects to the source and the replica.
     pub async fn open(source: &Config, target: &Config) -> Result<Self, CopyError> {
         let config = source.clone().with_application_name("pgcapture/copy");
-        let source = Connection::connect(&config, Replication::Off).await;
+        let source = async {
+            let mut source = Connection::connect(&config, Replication::Off).await?;
+            source.enable_disconnect_check().await.map(|()| source)
+        };
+        let source = source.await;
         let mut target = target::connect(target).await?;
         // Only the copy's last transaction must be durable, and its commit also flushes all earlier
         // ones. The tables of an extension already have their triggers and foreign keys, which must not fire.

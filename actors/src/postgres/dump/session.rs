@@ -24,10 +24,6 @@ use crate::postgres::{
 /// Sessions are closed after this much idle time, because dumps are rare.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Seconds of inactivity before the server probes our host. A stalled range holds its snapshot
-/// until the server notices that the node is down.
-const KEEPALIVE_IDLE_SECONDS: u32 = 30;
-
 /// First version with TID range scans.
 const VERSION_MIN: u32 = 140_000;
 
@@ -305,9 +301,7 @@ fn settings(version: u32, options: &ReplicaOptions) -> String {
         ReplicaKind::Source => snapshot_timeout,
     };
     let mut settings = format!(
-        "SET tcp_keepalives_idle = {KEEPALIVE_IDLE_SECONDS}; SET tcp_keepalives_interval = 10; \
-         SET tcp_keepalives_count = 3; \
-         SET statement_timeout = 0; SET lock_timeout = {}; SET idle_session_timeout = 0; \
+        "SET statement_timeout = 0; SET lock_timeout = {}; SET idle_session_timeout = 0; \
          SET idle_in_transaction_session_timeout = {}; \
          SET row_security = off; SET enable_tidscan = on; \
          SET max_parallel_workers_per_gather = 0; ",

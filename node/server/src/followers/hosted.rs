@@ -1,15 +1,18 @@
 //! The job that runs a logical replica.
 //!
 //! A replica runs on the node that owns its source, while that node holds its lease. A new owner
-//! does not need to wait for the previous one: the writer holds a lock in the replica's database,
-//! and resumes from the position stored there with the rows.
+//! does not need to wait for the previous one: it terminates the previous owner's sessions, takes the lock in the
+//! replica's database, and resumes from the position stored there with the rows.
 
 use std::sync::Arc;
 
 use pgcapture_actors::supervise::{Task, TaskKind, spawn};
-use pgcapture_engine::cluster::{
-    Follower, State,
-    jobs::{Job, Policy},
+use pgcapture_engine::{
+    cluster::{
+        Follower, State,
+        jobs::{Job, Policy},
+    },
+    slot::fence::SessionOwner,
 };
 use tokio::sync::watch;
 
@@ -42,8 +45,10 @@ impl JobKind for Followers {
     }
 
     async fn start(&self, name: &str, state: &State) -> Started<Running> {
-        let follower = state.followers.get(name);
-        follower.map_or(Started::Done, |it| Started::Running(self.spawn_worker(it)))
+        let Some(follower) = state.followers.get(name) else {
+            return Started::Done;
+        };
+        Started::Running(self.spawn_worker(follower, state.session_owner(follower)))
     }
 }
 
@@ -57,10 +62,11 @@ impl Followers {
         })
     }
 
-    fn spawn_worker(&self, follower: &Follower) -> Running {
+    fn spawn_worker(&self, follower: &Follower, owner: SessionOwner) -> Running {
         let (status_tx, status) = watch::channel(Default::default());
         let (copy_tx, copy) = watch::channel(Default::default());
         let worker = Worker {
+            owner,
             memory: self.routes.memory().clone(),
             follower: follower.clone(),
             consensus: Arc::clone(&self.consensus),

@@ -9,7 +9,7 @@ use pgcapture_actors::{
     consensus::Consensus,
     postgres::{Config, PgError, sequences::advance_sequences},
 };
-use pgcapture_engine::lsn::Lsn;
+use pgcapture_engine::{lsn::Lsn, slot::fence::SessionOwner};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -29,6 +29,7 @@ pub(super) struct FollowedSource {
     pub(super) name: String,
     /// The publication at the start, which counts only once the source is removed.
     pub(super) publication: String,
+    pub(super) owner: SessionOwner,
     pub(super) sources: Arc<Sources>,
     pub(super) consensus: Arc<dyn Consensus>,
 }
@@ -39,6 +40,7 @@ impl Upstream for FollowedSource {
             .sources
             .get(&self.name)
             .and_then(|source| self.sources.connection_of(&source));
+        let config = config.map(|config| config.with_owner(self.owner));
         config.map_err(|error| PgError::check(error.error_code(), error.to_string()))
     }
 

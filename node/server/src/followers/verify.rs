@@ -68,9 +68,10 @@ impl Followers {
             let text = format!("replica {name} is already being verified");
             return Err(rejected(&codes::IN_PROGRESS, text));
         };
+        let owner = self.state().session_owner(&follower);
         let verifier = Verifier {
-            source: self.sources.connection_of(&source)?,
-            target: self.connection_of(&follower)?,
+            source: self.sources.connection_of(&source)?.with_owner(owner),
+            target: self.connection_of(&follower)?.with_owner(owner),
             publication: source.publication.clone(),
             table_spec: TableSpec::new(&source.tables, &source.exclude),
             is_whole: follower.is_whole,

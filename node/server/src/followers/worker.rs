@@ -17,7 +17,7 @@ use pgcapture_actors::{
     cursors::{Cursor, CursorStore, SubscriptionId},
     log::{ChangeLog, gate::Gate, paced::paced, routed::RoutedLog, selected::selected},
     memory::{Converter, MemoryBudget},
-    postgres,
+    postgres::{self, former_sessions},
     supervise::{TaskKind, spawn},
 };
 use pgcapture_engine::{
@@ -27,6 +27,7 @@ use pgcapture_engine::{
     cluster::{Command, Follower, FollowerAction},
     codes::{self, ErrorCode, apply, initial_copy::LOG_STARTS_TOO_LATE},
     lsn::{Lsn, PgTime},
+    slot::fence::SessionOwner,
 };
 use tokio::{
     sync::watch,
@@ -64,6 +65,8 @@ const SCHEMA_CONFLICTS: [&ErrorCode; 3] = [
 /// Runs one logical replica.
 pub(super) struct Worker {
     pub(super) follower: Follower,
+    /// Marks the worker's sessions in both databases.
+    pub(super) owner: SessionOwner,
     pub(super) consensus: Arc<dyn Consensus>,
     pub(super) cursors: Arc<dyn CursorStore>,
     pub(super) sources: Arc<Sources>,
@@ -80,11 +83,49 @@ impl Worker {
     /// Runs until dropped. After a halt, the worker only reports status. Resuming the replica
     /// creates a new worker.
     pub(super) async fn run(self) {
+        // The agent and the applier report an unreachable database, and the applier must not wait for the source.
+        let on_source = || self.terminate_former_sessions(|| self.source());
+        let on_replica = || self.terminate_former_sessions(|| self.target());
+        let report = |failure: Diagnostic| {
+            tracing::debug!(
+                replica = self.follower.name,
+                code = failure.code,
+                "{}",
+                failure.text
+            );
+        };
+        tokio::join!(
+            retry(BACKOFF, on_source, report),
+            retry(BACKOFF, on_replica, report),
+            Box::pin(self.replicate())
+        );
+    }
+
+    async fn replicate(&self) {
         let report = |diagnostic| self.report(diagnostic);
         if !self.follower.is_copied {
             retry(BACKOFF, || self.copy(), report).await;
         }
         match retry(BACKOFF, || self.follow(), report).await {}
+    }
+
+    async fn terminate_former_sessions(
+        &self,
+        config: impl FnOnce() -> Result<postgres::Config, Diagnostic>,
+    ) -> Result<(), Diagnostic> {
+        let config = config()?.on_primary();
+        let count = Box::pin(former_sessions::terminate(&config, self.owner)).await;
+        let count = count.map_err(|error| diagnostic(error.error_code(), with_causes(&error)))?;
+        if count > 0 {
+            let (replica, database) = (self.follower.name.as_str(), config.redacted());
+            tracing::warn!(
+                replica,
+                database,
+                count,
+                "terminated the sessions of the replica's previous node"
+            );
+        }
+        Ok(())
     }
 
     fn report(&self, diagnostic: Diagnostic) {
@@ -107,9 +148,14 @@ impl Worker {
     }
 
     fn target(&self) -> Result<postgres::Config, Diagnostic> {
-        self.secrets
-            .connection_of(&self.follower)
-            .map_err(source_diagnostic)
+        let config = self.secrets.connection_of(&self.follower);
+        Ok(config.map_err(source_diagnostic)?.with_owner(self.owner))
+    }
+
+    fn source(&self) -> Result<postgres::Config, Diagnostic> {
+        let source = self.sources.get(&self.follower.source);
+        let config = source.and_then(|source| self.sources.connection_of(&source));
+        Ok(config.map_err(source_diagnostic)?.with_owner(self.owner))
     }
 
     /// Returns the subscription that retains the change log for the replica.
@@ -129,6 +175,7 @@ impl Worker {
         Ok(Arc::new(FollowedSource {
             name: source.name.clone(),
             publication: source.publication.clone(),
+            owner: self.owner,
             sources: Arc::clone(&self.sources),
             consensus: Arc::clone(&self.consensus),
         }))
@@ -142,10 +189,7 @@ impl Worker {
             .get(&self.follower.source)
             .map_err(source_diagnostic)?;
         let options = CopyOptions {
-            source: self
-                .sources
-                .connection_of(&source)
-                .map_err(source_diagnostic)?,
+            source: self.source()?,
             target: self.target()?,
             scope: scope(&self.follower, &source),
             id: self.follower.log_id(),
@@ -296,6 +340,7 @@ impl Worker {
 struct StatusTracker {
     replica: String,
     source: String,
+    started_at: PgTime,
     /// When the replica was last caught up.
     caught_up_at: PgTime,
     lag: Gauge,
@@ -310,6 +355,7 @@ impl StatusTracker {
         Self {
             replica: follower.name.clone(),
             source: follower.source.clone(),
+            started_at: clock::now(),
             caught_up_at: PgTime(0),
             lag: gauge!("pgcapture_replica_lag_seconds", replica()),
             changes: counter!("pgcapture_replica_applied_changes_total", replica()),
@@ -325,11 +371,12 @@ impl StatusTracker {
             self.caught_up_at = now;
         }
         // Time during which the source was idle does not count as lag.
-        let since = self.caught_up_at.max(status.commit_time);
-        let lag = match since {
-            PgTime(0) => Duration::ZERO,
-            PgTime(since) => Duration::from_micros(u64::try_from(now.0 - since).unwrap_or(0)),
+        let since = match self.caught_up_at.max(status.commit_time) {
+            // The position is unknown, for example because the applier cannot connect.
+            PgTime(0) => self.started_at,
+            since => since,
         };
+        let lag = Duration::from_micros(u64::try_from(now.0 - since.0).unwrap_or(0));
         self.lag.set(lag.as_secs_f64());
         let (changes, conflicts) = self.counted;
         self.changes

@@ -1,17 +1,27 @@
 //! Applies logical replica commands to the cluster state, and looks up logical replicas.
 
 use super::{FOLLOWERS_MAX, Follower, FollowerAction};
-use crate::cluster::{
-    ReplicaRejection,
-    protocol::{PROTOCOL_CONFLICT_RULE, PROTOCOL_LOGICAL_REPLICAS},
-    rejection::Rejection,
-    source::check_name,
-    spec::SpecId,
-    state::{CommandResponse, State, changed},
-    upgrade::UpgradeRejection,
+use crate::{
+    cluster::{
+        ReplicaRejection,
+        protocol::{PROTOCOL_CONFLICT_RULE, PROTOCOL_LOGICAL_REPLICAS},
+        rejection::Rejection,
+        source::check_name,
+        spec::SpecId,
+        state::{CommandResponse, State, changed},
+        upgrade::UpgradeRejection,
+    },
+    slot::fence::SessionOwner,
 };
 
 impl State {
+    /// Returns the owner of the sessions that a logical replica opens in its source's current epoch.
+    #[must_use]
+    pub fn session_owner(&self, follower: &Follower) -> SessionOwner {
+        let epoch = self.sources.get(&follower.source).map(|it| it.epoch);
+        SessionOwner::new(&follower.log_id(), epoch.unwrap_or_default())
+    }
+
     /// Looks up a logical replica. The error lists the known replicas.
     pub fn follower(&self, name: &str) -> Result<&Follower, Rejection> {
         let found = self.followers.get(name);
