@@ -71,6 +71,16 @@ pub struct Switchover {
     pub warnings: Vec<OperatorMessage>,
 }
 
+impl Switchover {
+    /// Returns whether the two databases have swapped roles.
+    #[must_use]
+    pub fn has_moved(&self) -> bool {
+        self.phase >= Phase::Opening
+            && self.failure.is_none()
+            && self.kind != SwitchoverKind::Rehearsal
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SwitchoverKind {
     /// From the old database to the new one.

@@ -114,10 +114,9 @@ pub const LEFT_OVER: ErrorCode = ErrorCode {
     title: "objects created for an upgrade or a replica remain in a database",
     text: "A leftover slot retains WAL. Leftover triggers add a few microseconds to each statement. The \
            other objects are in schema pgcapture and are harmless.",
-    next: "upgrade finish retries the cleanup of a switchover, and source rm that of the source. \
-           To clean up manually, run: DROP FUNCTION \
-           pgcapture.refuse_writes CASCADE; and, in the database that is not the source: SELECT \
-           pg_drop_replication_slot('SLOT');",
+    next: "while the upgrade exists, upgrade finish retries the cleanup; afterwards, source rm retries it in the source. \
+           In the database that is not the source, run SELECT pg_drop_replication_slot('SLOT') for a slot. Once \
+           the upgrade has ended, follow \"Clean up by hand\" in docs/upgrades.md for the other objects",
 };
 
 pub const NOT_REPLICATED: ErrorCode = ErrorCode {

@@ -75,11 +75,13 @@ impl Database {
         .await
     }
 
-    /// Describes a long transaction of the application whose lock would keep a trigger from being removed.
+    /// Describes a long transaction of the application whose lock would keep a trigger from being removed, or a
+    /// replica identity from being restored.
     pub async fn fence_lock_holder(&mut self) -> Result<Option<String>, PgError> {
         let locks = format!(
-            "FROM pg_locks JOIN pg_trigger ON tgrelid = relation AND tgname = 'pgcapture_fence' \
-             WHERE granted AND mode <> 'SIReadLock' AND pid IN (SELECT pid {SESSIONS})"
+            "FROM pg_locks WHERE granted AND mode <> 'SIReadLock' AND pid IN (SELECT pid {SESSIONS}) \
+             AND relation IN (SELECT tgrelid FROM pg_trigger WHERE tgname = 'pgcapture_fence' \
+                 UNION ALL SELECT oid FROM pg_class WHERE relreplident = 'f')"
         );
         let holders = self
             .column(&format!("SELECT DISTINCT virtualtransaction {locks}"), &[])
@@ -90,7 +92,7 @@ impl Database {
         // Wait and check again, because our role might not see the `xact_start` of other roles.
         sleep(LONG_TRANSACTION).await;
         let remaining = format!(
-            "SELECT format('process %s holds a lock on %s', pid, tgrelid::regclass) {locks} \
+            "SELECT format('process %s holds a lock on %s', pid, relation::regclass) {locks} \
              AND virtualtransaction = ANY ($1) LIMIT 1"
         );
         Ok(self.column(&remaining, &[&holders]).await?.pop())

@@ -8,10 +8,10 @@ use std::time::Duration;
 use pgcapture_actors::{clock, postgres::upgrade::Database};
 use pgcapture_engine::{
     backoff::Backoff,
-    cluster::{OperatorMessage, Pooler, SwitchoverKind, SwitchoverStep},
+    cluster::{OperatorMessage, Pooler, Switchover, SwitchoverStep},
     codes::upgrade as codes,
 };
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Pair, Run, Upgrades, failure, remark};
 use crate::{jobs::retry, sources::SourceError};
@@ -22,6 +22,9 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for PgBouncer and for each cleanup step. After it, the step is left to the operator.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the slot of a former source is retried. It is below [`CLEANUP_TIMEOUT`], so that the last error is reported.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Run {
     /// Re-enables writes on the source and ends the switchover.
@@ -43,9 +46,7 @@ impl Run {
             self.retry_forever(|| self.journal.step("let writers in", unfence()))
                 .await;
             if let Some(pooler) = &decided.pooler {
-                let has_moved =
-                    decided.failure.is_none() && decided.kind != SwitchoverKind::Rehearsal;
-                warnings.extend(Box::pin(self.resume(pooler, has_moved)).await);
+                warnings.extend(Box::pin(self.resume(pooler, decided.has_moved())).await);
             }
         }
         let opened_at = clock::now();
@@ -127,10 +128,26 @@ impl Upgrades {
         let Pair {
             source, replica, ..
         } = pair;
-        let slot = async {
+        let drop_slot = || async {
             let mut other = Database::connect_exclusive(&self.configs(pair)?.1).await?;
             self.check_unchanged(pair).await?;
             Ok(other.drop_slot(&source.slot).await?)
+        };
+        // The slot of a former source would retain all WAL of the replication back, so it is worth waiting for a restart.
+        let has_moved = pair
+            .upgrade
+            .in_progress()
+            .is_some_and(Switchover::has_moved);
+        let slot = async {
+            let deadline = Instant::now() + RESTART_TIMEOUT;
+            loop {
+                match Box::pin(drop_slot()).await {
+                    Err(SourceError::Postgres { .. }) if has_moved && Instant::now() < deadline => {
+                        sleep(RESTART_POLL_INTERVAL).await;
+                    }
+                    result => return result,
+                }
+            }
         };
         let triggers = async {
             let mut database = Database::connect_exclusive(&self.configs(pair)?.0).await?;

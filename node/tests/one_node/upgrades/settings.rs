@@ -104,6 +104,24 @@ async fn a_late_partition_is_fenced_and_a_long_reader_postpones_finish() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn cancelling_an_upgrade_fails_while_a_keyless_table_is_locked() -> Result<()> {
+    let (harness, new) = servers(Server::setup(), Server::setup()).await?;
+    let schema = format!("{}; CREATE TABLE k (n int)", crate::T);
+    harness.captures(&schema, "").await?;
+    let node = &harness.node;
+    node.run("upgrade start shop --to $NEW --replica-identity-full")
+        .await?;
+    let reader = new.session("postgres").await?;
+    reader.sql("BEGIN; TABLE k").await?;
+    node.run("upgrade finish shop --yes # 7: holds a lock on public.k")
+        .await?;
+    reader.sql("COMMIT").await?;
+    node.run("upgrade finish shop --yes").await?;
+    assert_eq!(new.value("SELECT to_regnamespace('pgcapture')").await?, "");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn strict_plpgsql_checks_do_not_prevent_ddl_capture_or_replay() -> Result<()> {
     let strict = || Server::setup().setting("plpgsql.extra_errors", "all");
     let (harness, new) = servers(strict(), strict().newer()).await?;
