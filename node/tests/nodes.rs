@@ -52,6 +52,7 @@ mod one_node {
     mod dump_marks;
     mod dump_output;
     mod dumps;
+    mod encodings;
     mod failed_sync;
     mod go_program;
     mod history;

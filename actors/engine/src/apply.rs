@@ -41,6 +41,7 @@ pub mod planner;
 pub mod ddl;
 
 pub mod effects;
+pub mod encoding;
 
 pub mod owner_notices;
 

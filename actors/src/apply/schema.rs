@@ -130,7 +130,17 @@ impl Schema {
         let tag = tag_of(change);
         match (self.reader.read(change), Effects::of(change)) {
             (Replay::Nothing, _) => Ok(()),
-            (Replay::Unknown, _) if writer.circumstances(&tag).is_optional() => Ok(()),
+            (Replay::Unknown | Replay::NotUtf8, _) if writer.circumstances(&tag).is_optional() => {
+                Ok(())
+            }
+            (Replay::NotUtf8, _) => {
+                let what = format!(
+                    "{tag}: the statement, its session or one of its objects has text that is not UTF-8"
+                );
+                writer
+                    .handle_ddl_conflict(at, ConflictKind::Ddl { what })
+                    .await
+            }
             (Replay::Unknown, _) | (Replay::Statement { .. }, Err(_)) => {
                 let what = format!("{tag}: the source could not record the statement");
                 writer

@@ -14,6 +14,7 @@ mod bin_dirs;
 mod code_entries;
 mod column_order;
 mod corrections;
+mod encoding;
 mod error;
 mod guarded;
 mod key_order;

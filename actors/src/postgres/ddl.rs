@@ -77,7 +77,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 14;
+const VERSION: u32 = 15;
 
 /// The script that removes DDL capture, in one transaction.
 pub const REMOVE: &str = include_str!("ddl/remove.sql");

@@ -10,7 +10,8 @@ use std::{
 };
 
 use pgcapture_harness::{
-    Folder, Harness, Node, NodeSetup, Result, Rows, Server, targets::kafka::Record, until,
+    Folder, Harness, Node, NodeSetup, Result, Rows, Server, ServerSetup, targets::kafka::Record,
+    until,
 };
 use serde_json::{Map, Value};
 
@@ -59,8 +60,13 @@ impl SinkFixture {
 
     /// Like `without_dump_source`, with further sections in the node's configuration.
     pub(crate) async fn configured(schema: &str, sections: &str) -> Result<Self> {
+        Self::on(Server::setup(), schema, sections).await
+    }
+
+    /// Like `configured`, with a custom server.
+    pub(crate) async fn on(server: ServerSetup, schema: &str, sections: &str) -> Result<Self> {
         let lake = Folder::new(None)?;
-        let mut harness = Harness::bare(Server::setup(), allowing(&lake).config(sections)).await?;
+        let mut harness = Harness::bare(server, allowing(&lake).config(sections)).await?;
         harness.node.set("URL", &harness.server.url("postgres"));
         let url = format!("file://{}", lake.path().display());
         harness.node.set("LAKE", &url);

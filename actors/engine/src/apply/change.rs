@@ -1,8 +1,13 @@
 //! Zero-copy parsing of row changes for the applier. All values borrow from the change log's bytes.
 
+use std::borrow::Cow;
+
 use prost::encoding::decode_varint;
 
-use crate::{decode::relations::Operation, log::batch::MalformedBatch};
+use crate::{
+    decode::{charset::escape_invalid_utf8, relations::Operation},
+    log::batch::MalformedBatch,
+};
 
 /// An INSERT, UPDATE or DELETE of one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,13 +82,25 @@ impl<'a> Change<'a> {
         Ok(change)
     }
 
-    /// Returns a text column of the new row; `None` when it is NULL or absent.
+    /// Returns a text column of the new row; `None` when it is NULL or absent. Bytes that are not
+    /// UTF-8 are escaped as in the names of the stream, so the text may differ from the original.
     #[must_use]
-    pub fn text(&self, name: &str) -> Option<&'a str> {
+    pub fn text(&self, name: &str) -> Option<Cow<'a, str>> {
+        self.bytes(name).map(escape_invalid_utf8)
+    }
+
+    /// Returns whether [`Self::text`] would have to escape a byte.
+    #[must_use]
+    pub fn has_invalid_text(&self, name: &str) -> bool {
+        self.bytes(name)
+            .is_some_and(|bytes| str::from_utf8(bytes).is_err())
+    }
+
+    fn bytes(&self, name: &str) -> Option<&'a [u8]> {
         let field = self.new.iter().find(|field| field.name == name)?;
         match field.value {
             Value::Null => None,
-            Value::Binary(bytes) | Value::Text(bytes) => std::str::from_utf8(bytes).ok(),
+            Value::Binary(bytes) | Value::Text(bytes) => Some(bytes),
         }
     }
 }

@@ -7,8 +7,10 @@
 //! statement in it, with no context. That string is replayed once, without the statements that must
 //! not run twice or inside a transaction.
 
+use std::borrow::Cow;
+
 use super::change::{Change, Value};
-use crate::tables::coverage::quote_ident;
+use crate::{decode::charset::quote_escapes, tables::coverage::quote_ident};
 
 /// The SQL to replay for a row of `pgcapture.ddl_logs`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +25,12 @@ pub enum Replay {
     Message(String),
     /// The statement's text was not recorded.
     Unknown,
+    /// The row has bytes that are not UTF-8, which only the encoding SQL_ASCII allows.
+    NotUtf8,
 }
+
+/// The columns of `pgcapture.ddl_logs` that decide what a replica runs, and as which role.
+const REPLAYED_COLUMNS: [&str; 5] = ["query", "search_path", "role", "settings", "effects"];
 
 /// The session state in which a statement ran on the source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,6 +67,12 @@ impl DdlReader {
 
     /// Returns the SQL to replay for a newly inserted row.
     pub fn read(&mut self, change: &Change<'_>) -> Replay {
+        if REPLAYED_COLUMNS
+            .iter()
+            .any(|it| change.has_invalid_text(it))
+        {
+            return Replay::NotUtf8;
+        }
         let Some(query) = change.text("query") else {
             return Replay::Unknown;
         };
@@ -71,20 +84,20 @@ impl DdlReader {
             return match is_known {
                 false => Replay::Unknown,
                 true => Replay::Statement {
-                    sql: in_transaction(query),
+                    sql: in_transaction(&query),
                     context: Context {
-                        search_path: search_path.to_owned(),
-                        role: change.text("role").map(str::to_owned),
-                        settings: change.text("settings").map(str::to_owned),
+                        search_path: search_path.into_owned(),
+                        role: change.text("role").map(Cow::into_owned),
+                        settings: change.text("settings").map(Cow::into_owned),
                     },
                 },
             };
         }
-        if self.previous_query.as_deref() == Some(query) {
+        if self.previous_query.as_deref() == Some(&*query) {
             return Replay::Nothing;
         }
-        self.previous_query = Some(query.to_owned());
-        let statements = statements_to_run(query);
+        self.previous_query = Some(query.to_string());
+        let statements = statements_to_run(&query);
         match statements.is_empty() {
             true => Replay::Nothing,
             false => Replay::Message(statements.join(";\n")),
@@ -96,8 +109,9 @@ impl DdlReader {
 #[must_use]
 pub fn login_of(change: &Change<'_>) -> Option<String> {
     // The binary format of `jsonb` is a version byte followed by the JSON text.
-    let activity = change.text("activity")?.trim_start_matches('\u{1}');
-    let activity: serde_json::Value = serde_json::from_str(activity).ok()?;
+    let activity = change.text("activity")?;
+    let activity = quote_escapes(activity.trim_start_matches('\u{1}'));
+    let activity: serde_json::Value = serde_json::from_str(&activity).ok()?;
     Some(activity.get("usename")?.as_str()?.to_owned())
 }
 
@@ -465,7 +479,9 @@ mod tests {
         match DdlReader::default().read(&row(&[("query", Some(query))])) {
             Replay::Message(sql) => Some(sql),
             Replay::Nothing => None,
-            other @ (Replay::Statement { .. } | Replay::Unknown) => panic!("{other:?}"),
+            other @ (Replay::Statement { .. } | Replay::Unknown | Replay::NotUtf8) => {
+                panic!("{other:?}")
+            }
         }
     }
 
@@ -548,5 +564,15 @@ mod tests {
         assert_eq!(DdlReader::default().read(&known), expected);
         let lost = row(&[("query", Some("-- f()")), path, ("statement", None)]);
         assert_eq!(DdlReader::default().read(&lost), Replay::Unknown);
+    }
+
+    #[test]
+    fn a_row_with_an_invalid_byte_is_not_replayed() {
+        let columns = REPLAYED_COLUMNS.map(|name| (name, Some("text")));
+        for index in 0..columns.len() {
+            let mut invalid = row(&columns);
+            invalid.new[index].value = Value::Binary(b"caf\xe9");
+            assert_eq!(DdlReader::default().read(&invalid), Replay::NotUtf8);
+        }
     }
 }

@@ -13,6 +13,7 @@ use serde::Deserialize;
 
 use super::change::Change;
 use crate::{
+    decode::charset::quote_escapes,
     dump::TableName,
     tables::coverage::{OWN_SCHEMA, quote_ident},
 };
@@ -263,7 +264,8 @@ impl Effects {
     ///
     /// Fails if the JSON does not have the format that the event triggers write.
     pub fn of(change: &Change<'_>) -> Result<Option<Self>, serde_json::Error> {
-        change.text("effects").map(serde_json::from_str).transpose()
+        let parse = |json: &str| serde_json::from_str(&quote_escapes(json));
+        change.text("effects").as_deref().map(parse).transpose()
     }
 
     /// Returns whether there is a fingerprint that this binary can compare.

@@ -23,6 +23,8 @@ pub const ALL: &[&ErrorCode] = &[
     &OID_COLUMNS,
     &PROMOTED_ROLE,
     &NO_STAND_INS,
+    &OTHER_ENCODING,
+    &DEFINITION_NOT_UTF8,
 ];
 
 pub const NO_TOOLS: ErrorCode = ErrorCode {
@@ -66,10 +68,10 @@ pub const ENCODING: ErrorCode = ErrorCode {
     code: "PGC-I05",
     title: "the replica's database encoding cannot represent all of the source's text",
     text: "The replica's database must have the source's encoding, or UTF8, which can represent every other \
-           encoding. Otherwise a row with an unsupported character would stop the initial copy, or stop \
-           replication later.",
+           encoding except SQL_ASCII. Otherwise a row with an unsupported character would stop the initial copy, \
+           or stop replication later. A name must also fit into 63 bytes in the replica's encoding.",
     next: "recreate the replica's database: CREATE DATABASE … ENCODING … TEMPLATE template0, with the \
-           encoding named in the message",
+           source's encoding",
 };
 
 pub const NOT_WRITABLE: ErrorCode = ErrorCode {
@@ -213,4 +215,24 @@ pub const NO_STAND_INS: ErrorCode = ErrorCode {
     next: "give the replica's role CREATEROLE, and the ownership or ADMIN OPTION that the message names; then \
            pause and resume a running replica; or add the replica with --whole-schema; otherwise give that \
            role no privileges beyond the replicated tables",
+};
+
+pub const OTHER_ENCODING: ErrorCode = ErrorCode {
+    code: "PGC-I21",
+    title: "the replica's database has another encoding than the source",
+    text: "Text keeps its characters, but not its bytes. For text that is not ASCII, the replica therefore gets \
+           other results from md5, octet_length, casts to bytea, byte escapes in literals, and the hash function \
+           of a partitioned table. A role with such a name logs in with the name's bytes in UTF8.",
+    next: "give the replica's database the source's encoding; or check the objects that the message names, and run \
+           `pgcapture replica verify NAME` after the copy and after migrations",
+};
+
+pub const DEFINITION_NOT_UTF8: ErrorCode = ErrorCode {
+    code: "PGC-I22",
+    title: "a definition in the source cannot be converted to UTF-8",
+    text: "The schema is transferred as UTF-8. A name, default, comment or function body in the source has a byte \
+           that is not valid UTF-8 in a SQL_ASCII database, or that has no Unicode character in another encoding. \
+           The copy is retried, and continues when the definition is corrected.",
+    next: "find the bytes that the message names in the output of `pg_dump --schema-only`, and correct that \
+           definition on the source",
 };

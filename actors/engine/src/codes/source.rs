@@ -548,7 +548,7 @@ pub const TEXT_NOT_UTF8: ErrorCode = ErrorCode {
            convert. Capture continues: from then on, text is read in the database encoding and converted \
            by the node. A value that cannot be converted is delivered as its original bytes, even in a \
            column of type text. Consumers must expect invalid UTF-8 in such columns.",
-    next: "No action is needed. Optionally, correct the value in the database.",
+    next: "correct the value in the database if a logical replica or a sink rejects its row; consumers need no action",
 };
 
 pub const TOO_MANY_RELATIONS: ErrorCode = ErrorCode {

@@ -114,6 +114,16 @@ pub fn escape_invalid_utf8(bytes: &[u8]) -> Cow<'_, str> {
     Cow::Owned(text)
 }
 
+/// Makes JSON valid again after [`escape_invalid_utf8`], so that its strings contain the escapes.
+#[must_use]
+pub fn quote_escapes(json: &str) -> Cow<'_, str> {
+    if !json.contains(r"\x") {
+        return Cow::Borrowed(json);
+    }
+    let parts = json.split(r"\\").map(|it| it.replace(r"\x", r"\\x"));
+    Cow::Owned(Vec::from_iter(parts).join(r"\\"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -147,5 +157,12 @@ mod tests {
             Charset::of("EUC_JP").name(b"\xc6\xfc\xff"),
             "\\xC6\\xFC\\xFF"
         );
+    }
+
+    #[test]
+    fn json_with_invalid_bytes_keeps_them_as_escapes() {
+        let escaped = escape_invalid_utf8(b"[\"caf\xe9\", \"\\\\x41\", \"\\\\\xe9\\n\"]");
+        let strings: Vec<String> = serde_json::from_str(&quote_escapes(&escaped)).unwrap();
+        assert_eq!(strings, [r"caf\xE9", r"\x41", "\\\\xE9\n"]);
     }
 }

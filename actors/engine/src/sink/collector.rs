@@ -346,7 +346,7 @@ impl Collector {
                 change = Some(parsed.change);
             } else if is_new {
                 let query = parsed.change.text("query").unwrap_or_default();
-                let statement = statement.insert(Statement::parse(query, Vec::new()));
+                let statement = statement.insert(Statement::parse(&query, Vec::new()));
                 let settings = &self.options.settings;
                 let former = settings.former_rules.at(self.rules_time);
                 renames::check_statement(&settings.rules, former, statement, parsed.change)?;

@@ -6,6 +6,12 @@ use pgcapture_engine::codes::{ErrorCode, apply::RECOPY_REJECTED, initial_copy as
 
 use crate::postgres::PgError;
 
+/// Parts of PostgreSQL's messages for text that it cannot convert. Its programs do not print the SQLSTATE.
+const CONVERSION_ERRORS: [&str; 2] = [
+    "invalid byte sequence for encoding",
+    "has no equivalent in encoding",
+];
+
 /// Why a copy failed. Messages contain no secrets and no rejected rows, but the server's text may quote a value.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
@@ -98,6 +104,11 @@ impl CopyError {
     pub fn error_code(&self) -> &'static ErrorCode {
         match self {
             Self::Source { source, .. } | Self::Target { source, .. } => source.error_code(),
+            Self::Program { output, .. }
+                if CONVERSION_ERRORS.iter().any(|it| output.contains(it)) =>
+            {
+                &codes::DEFINITION_NOT_UTF8
+            }
             Self::Program { .. } => &codes::SCHEMA_UNREADABLE,
             Self::Io { .. } => &node::STORE_FAILED,
             Self::Check { error_code, .. } => error_code,

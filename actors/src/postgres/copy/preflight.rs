@@ -8,7 +8,7 @@ use pgcapture_engine::{
     tables::coverage::sql_name,
 };
 
-use super::{CopyError, Plan, Programs, Scope, target, whole};
+use super::{CopyError, Plan, Programs, Scope, encoding, target, whole};
 use crate::postgres::{
     Config, Connection, PgError, Replication,
     apply::position::{self, PositionError},
@@ -138,6 +138,21 @@ pub async fn preflight(
             listed(&columns)
         );
         findings.push(Finding::warning(&codes::OID_COLUMNS, text));
+    }
+    if from.encoding != to.encoding {
+        let found = encoding::dependents(&mut on_source, &tables, plan.is_whole).await;
+        let found = found.map_err(CopyError::on_source(
+            "find the objects that depend on the encoding",
+        ))?;
+        findings.extend(
+            found
+                .error()
+                .map(|text| Finding::failed(&codes::ENCODING, text)),
+        );
+        findings.push(Finding::warning(
+            &codes::OTHER_ENCODING,
+            found.warning(&from.encoding),
+        ));
     }
     findings.extend(
         obstacles
@@ -276,11 +291,8 @@ async fn check_replica(
         findings.push(Finding::failed(&apply_codes::NO_PRIVILEGE, text));
     }
     if !plan.is_whole
-        && let Some(obstacle) = stand_ins::obstacle(replica).await?
+        && let Some(text) = stand_ins::obstacle(replica).await?
     {
-        let text = format!(
-            "the source's DDL and code run with the privileges of the replica's role, because {obstacle}"
-        );
         findings.push(Finding::warning(&codes::NO_STAND_INS, text));
     }
     let unavailable: Vec<String> = replica

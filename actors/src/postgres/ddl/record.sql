@@ -64,6 +64,30 @@ BEGIN
 END
 $function$;
 
+-- Sends a NOTICE or a WARNING, with an optional hint. PostgreSQL raises an error instead if the client's encoding lacks a
+-- character of the message or of its context. The message is then sent in ASCII, or not at all.
+CREATE OR REPLACE FUNCTION pgcapture.notify_client(level text, message text, advice text)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    shown text;
+BEGIN
+    FOREACH shown IN ARRAY ARRAY[message, regexp_replace(message, '[^ -~]', '?', 'g')] LOOP
+        BEGIN
+            IF level = 'NOTICE' THEN
+                RAISE NOTICE '%', shown;
+            ELSIF advice IS NULL THEN
+                RAISE WARNING '%', shown;
+            ELSE
+                RAISE WARNING '%', shown USING HINT = advice;
+            END IF;
+            RETURN;
+        EXCEPTION WHEN untranslatable_character OR character_not_in_repertoire THEN
+            CONTINUE;
+        END;
+    END LOOP;
+END
+$function$;
+
 -- Runs a statement of ours inside the application's transaction, and returns whether it worked. It never fails and
 -- waits at most 50 ms for a lock. A recorded one has no role: the table's owner may lack access to its schema.
 CREATE OR REPLACE FUNCTION pgcapture.run_own(statement text, is_recorded boolean)
@@ -95,7 +119,7 @@ EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
 WHEN insufficient_privilege THEN
     RETURN false;
 WHEN OTHERS THEN
-    RAISE WARNING 'pgcapture could not run %: %', statement, SQLERRM;
+    PERFORM pgcapture.notify_client('WARNING'::text, format('pgcapture could not run %s: %s', statement, SQLERRM), NULL::text);
     RETURN false;
 END
 $function$;
@@ -188,9 +212,9 @@ CREATE OR REPLACE FUNCTION pgcapture.report_failure(tag text, reason text)
 RETURNS void LANGUAGE plpgsql AS $function$
 BEGIN
     PERFORM set_config('pgcapture.recorded', (pgcapture.recorded_count() + 1)::text, true);
-    RAISE WARNING 'pgcapture could not record this %: %', tag, reason
-        USING HINT = 'The statement itself is done. Run `pgcapture source ddl install NAME` again, '
-            || 'and run this statement on replicas by hand.';
+    PERFORM pgcapture.notify_client('WARNING'::text, format('pgcapture could not record this %s: %s', tag, reason),
+        'The statement itself is done. Run `pgcapture source ddl install NAME` again, '
+        || 'and run this statement on replicas by hand.');
     PERFORM pg_logical_emit_message(true, 'pgcapture.ddl_lost', tag || ': ' || reason);
     BEGIN
         PERFORM pgcapture.write_row('-- not recorded', tag, NULL::int, NULL::text, NULL::jsonb);
@@ -199,7 +223,8 @@ BEGIN
             INSERT INTO pgcapture.ddl_state (kind, name) SELECT 'lost', tag
             WHERE NOT EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'lost' AND name = tag);
         EXCEPTION WHEN OTHERS THEN
-            RAISE WARNING 'pgcapture cannot write pgcapture.ddl_logs, so replicas do not learn of this %: %', tag, SQLERRM;
+            PERFORM pgcapture.notify_client('WARNING'::text, format(
+                'pgcapture cannot write pgcapture.ddl_logs, so replicas do not learn of this %s: %s', tag, SQLERRM), NULL::text);
         END;
     END;
 END
@@ -468,7 +493,7 @@ $function$;
 -- extensions, and objects of this server: publications, subscriptions, user mappings and our own schema.
 CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
--- pgcapture DDL capture, version 14
+-- pgcapture DDL capture, version 15
 DECLARE
     is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
     author text := current_setting('pgcapture.caller_role', true);

@@ -101,8 +101,9 @@ BEGIN
     ELSIF pgcapture.run_own(
         format('ALTER PUBLICATION %I SET (publish_generated_columns = stored)', publication_name), false)
     THEN
-        RAISE NOTICE 'pgcapture captures stored generated columns from now on, because % has REPLICA IDENTITY FULL',
-            id::regclass;
+        PERFORM pgcapture.notify_client('NOTICE'::text, format(
+            'pgcapture captures stored generated columns from now on, because %s has REPLICA IDENTITY FULL', id::regclass),
+            NULL::text);
         RETURN true;
     END IF;
     RETURN false;
@@ -217,8 +218,9 @@ BEGIN
             PERFORM pgcapture.delete_membership(holding.prrelid, holding.oid);
             PERFORM pgcapture.publish_later(holding.prrelid);
         ELSE
-            RAISE WARNING 'pgcapture could not take % out of publication %', holding.prrelid::regclass, holding.pubname
-                USING HINT = 'Another open transaction may have created a captured table. Try again when it has ended.';
+            PERFORM pgcapture.notify_client('WARNING'::text,
+                format('pgcapture could not take %s out of publication %s', holding.prrelid::regclass, holding.pubname),
+                'Another open transaction may have created a captured table. Try again when it has ended.'::text);
         END IF;
     END LOOP;
 END
@@ -332,7 +334,8 @@ BEGIN
         -- FULL would have to be set on the partitions too, which the statement has not locked.
         IF pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY DEFAULT', id::regclass), true) THEN
             INSERT INTO pgcapture.ddl_state (kind, relation, value) VALUES ('identity', id, 'n');
-            RAISE NOTICE 'pgcapture keeps REPLICA IDENTITY DEFAULT on %, because it is captured', id::regclass;
+            PERFORM pgcapture.notify_client('NOTICE'::text,
+                format('pgcapture keeps REPLICA IDENTITY DEFAULT on %s, because it is captured', id::regclass), NULL::text);
         ELSE
             PERFORM pgcapture.suspend_table(id);
         END IF;
@@ -343,7 +346,8 @@ BEGIN
         RETURN;
     ELSIF pgcapture.run_own(format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', id::regclass), true) THEN
         PERFORM pgcapture.remember_identity(id, found_table.setting);
-        RAISE NOTICE 'pgcapture has given % REPLICA IDENTITY FULL, because it is captured and has no key', id::regclass;
+        PERFORM pgcapture.notify_client('NOTICE'::text,
+            format('pgcapture has given %s REPLICA IDENTITY FULL, because it is captured and has no key', id::regclass), NULL::text);
     ELSE
         PERFORM pgcapture.suspend_table(id);
     END IF;
@@ -360,8 +364,8 @@ BEGIN
     PERFORM pgcapture.unpublish_tables(pgcapture.with_ancestors(id));
     INSERT INTO pgcapture.ddl_state (kind, relation) SELECT 'keyless', id
     WHERE NOT is_lasting AND NOT EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'keyless' AND relation = id);
-    RAISE NOTICE 'pgcapture does not capture % until %', id::regclass,
-        CASE WHEN is_lasting THEN 'it has a key again' ELSE 'it can give the table REPLICA IDENTITY FULL' END;
+    PERFORM pgcapture.notify_client('NOTICE'::text, format('pgcapture does not capture %s until %s', id::regclass,
+        CASE WHEN is_lasting THEN 'it has a key again' ELSE 'it can give the table REPLICA IDENTITY FULL' END), NULL::text);
 END
 $function$;
 
@@ -434,7 +438,7 @@ RETURNS boolean LANGUAGE sql STABLE AS $function$
     AND NOT EXISTS (
         SELECT FROM regexp_matches(words, '::[[:space:]]*(?:[a-z0-9_."]+[.])?"?([a-z0-9_]+)', 'gi') cast_to
         JOIN pg_type ON typname IN (cast_to[1], lower(cast_to[1])) JOIN pg_proc p ON p.oid = typinput
-        WHERE provolatile <> 'i' AND typtype <> 'e')
+        WHERE provolatile <> 'i' AND typtype <> 'e' OR typname = 'bytea')
 $function$;
 
 -- Maps the names of a table's columns to their types. All integer types count as one, because a cast between them
@@ -458,10 +462,10 @@ BEGIN
     -- Types such as regclass hold OIDs, which differ on a replica.
     IF NOT pgcapture.only_casts(words) OR EXISTS (SELECT FROM jsonb_each_text(former)
         JOIN pg_type ON oid::text = split_part(value, ' ', 1) WHERE oid < 16384 AND typname ~ '^_?reg')
-        -- Casts of money depend on lc_monetary, and those to timetz on today's date.
+        -- Casts of money depend on lc_monetary, those to timetz on today's date, and those to name on the encoding.
         OR EXISTS (SELECT FROM jsonb_each_text(former) was JOIN jsonb_each_text(present) becomes USING (key)
             JOIN pg_type ON oid::text IN (split_part(was.value, ' ', 1), split_part(becomes.value, ' ', 1))
-            WHERE was.value <> becomes.value AND oid < 16384 AND typname ~ '^_?(money|timetz)$')
+            WHERE was.value <> becomes.value AND oid < 16384 AND typname ~ '^_?(money|timetz|name)$')
         -- PostgreSQL does not report which casts the statement has used, and that of a user can return anything.
         OR may_change AND EXISTS (SELECT FROM pg_cast c JOIN pg_proc p ON p.oid = castfunc WHERE c.oid >= 16384
             AND (provolatile <> 'i' OR NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')))
@@ -593,8 +597,8 @@ EXCEPTION WHEN OTHERS THEN
     IF is_waiting AND SQLSTATE IN ('55P03', '40P01') THEN
         RAISE;
     END IF;
-    RAISE WARNING 'pgcapture could not prepare for this %: %', TG_TAG, SQLERRM
-        USING HINT = 'Run `pgcapture source ddl install NAME` again, and verify replicas.';
+    PERFORM pgcapture.notify_client('WARNING'::text, format('pgcapture could not prepare for this %s: %s', TG_TAG, SQLERRM),
+        'Run `pgcapture source ddl install NAME` again, and verify replicas.'::text);
 END
 $function$;
 

@@ -8,7 +8,7 @@ use pgcapture_proto::pgcapture::{ColumnSchema, TableSchema, table_schema::Origin
 use serde::{Deserialize, de::IgnoredAny};
 
 use super::statement::Statement;
-use crate::apply::change::Change;
+use crate::{apply::change::Change, decode::charset::quote_escapes};
 
 /// The schemas that the event triggers recorded with one statement.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -27,7 +27,8 @@ impl Recorded {
     /// Parses a row of `pgcapture.ddl_logs`. Returns `None` if the row says nothing about schemas.
     #[must_use]
     pub fn of(row: &Change<'_>) -> Option<Self> {
-        let Ok(effects) = serde_json::from_str::<Effects>(row.text("effects")?) else {
+        let json = row.text("effects")?;
+        let Ok(effects) = serde_json::from_str::<Effects>(&quote_escapes(&json)) else {
             // The catalog replaces a record that this release cannot read.
             return Some(Self {
                 is_incomplete: true,
@@ -36,7 +37,7 @@ impl Recorded {
         };
         let statement = match effects.made {
             Some(_) => Statement::Create,
-            None => Statement::parse(row.text("query").unwrap_or_default(), effects.dropped),
+            None => Statement::parse(&row.text("query").unwrap_or_default(), effects.dropped),
         };
         let is_drop = matches!(statement, Statement::Drop(_));
         if effects.schemas.is_none() && !effects.schemas_incomplete && !is_drop {
@@ -64,7 +65,7 @@ impl Recorded {
 ///
 /// Fails if the JSON does not have the format of `schemas.sql`.
 pub fn parse_catalog(json: &str) -> Result<Vec<TableSchema>, serde_json::Error> {
-    let tables = serde_json::from_str::<Vec<Table>>(json)?.into_iter();
+    let tables = serde_json::from_str::<Vec<Table>>(&quote_escapes(json))?.into_iter();
     Ok(tables.map(|it| it.into_schema(Origin::Catalog)).collect())
 }
 

@@ -16,12 +16,26 @@ pub(super) fn identifier(rest: &mut &[Token<'_>]) -> Option<String> {
         }
         [word, after @ ..] if word.kind == Kind::Word => {
             *rest = after;
-            word.text.to_ascii_lowercase()
+            word.text.to_ascii_lowercase() + &escaped_bytes(rest)
         }
+        [sign, ..] if sign.text == "\\" => escaped_bytes(rest),
         _ => quoted(rest)?,
     };
     name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
     Some(name)
+}
+
+/// Removes the rest of an unquoted name from its first byte that is not UTF-8, which is written as in `\xE9`.
+fn escaped_bytes(rest: &mut &[Token<'_>]) -> String {
+    let mut name = String::new();
+    while let [sign, word, after @ ..] = *rest
+        && sign.text == "\\"
+        && let Some((byte, letters)) = word.text.split_at_checked("xE9".len())
+    {
+        name.extend([sign.text, byte, &letters.to_ascii_lowercase()]);
+        *rest = after;
+    }
+    name
 }
 
 fn quoted(rest: &mut &[Token<'_>]) -> Option<String> {
@@ -83,6 +97,8 @@ mod tests {
     fn a_name_is_read_as_the_catalog_stores_it() {
         for (text, expected) in [
             ("U", "u"),
+            (r"Caf\xE9S\xE9", r"caf\xE9s\xE9"),
+            (r"\xC9Te", r"\xC9te"),
             (r#""A""\0061""#, r#"A"\0061"#),
             (r#"U&"d\0061t\+000061""\\""#, "data\"\\"),
             (r#"u&"!D83D!DE00!+01F600\" UESCAPE '!'"#, "😀😀\\"),
