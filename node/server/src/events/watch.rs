@@ -101,7 +101,11 @@ fn note_levels(
     now: BTreeMap<String, WalForecast>,
 ) {
     levels.retain(|name, _| now.contains_key(name));
-    for (name, forecast) in now {
+    // An agent that has just started has not measured yet.
+    let measured = now
+        .into_iter()
+        .filter(|(_, it)| it.limit_bytes > 0 || it.level != WalLevel::Within);
+    for (name, forecast) in measured {
         let before = levels.insert(name.clone(), forecast.level);
         if before.unwrap_or_default() == forecast.level {
             continue;
@@ -230,15 +234,16 @@ mod tests {
     fn retained_wal_is_reported_only_when_its_level_changes() {
         let events = Events::default();
         let mut levels = BTreeMap::new();
-        for level in [
-            WalLevel::Within,
-            WalLevel::Reached,
-            WalLevel::Reached,
-            WalLevel::Within,
+        for (level, limit_bytes) in [
+            (WalLevel::Within, 8 << 20),
+            (WalLevel::Reached, 8 << 20),
+            (WalLevel::Within, 0),
+            (WalLevel::Reached, 8 << 20),
+            (WalLevel::Within, 8 << 20),
         ] {
             let forecast = WalForecast {
                 level,
-                limit_bytes: 8 << 20,
+                limit_bytes,
                 seconds_to_limit: None,
             };
             let now = BTreeMap::from([("shop".to_owned(), forecast)]);
