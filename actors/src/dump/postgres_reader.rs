@@ -13,6 +13,7 @@ use pgcapture_engine::{
     cluster::{self, TableLayout},
     codes,
     dump::ReplicaFacts,
+    lsn::Lsn,
     slot::history::{History, Server},
 };
 
@@ -75,18 +76,26 @@ impl PostgresReader {
     }
 
     /// Returns the mapping from a dump source's LSNs to change log positions. A logical replica
-    /// already reports change log positions.
-    fn history(&self, target: &ReadTarget) -> History {
-        match target.replica.is_logical() {
-            true => History::default(),
-            false => self.configs.history(&target.source.name),
-        }
+    /// has none, because it already reports change log positions.
+    fn history(&self, target: &ReadTarget) -> Option<History> {
+        let is_physical = !target.replica.is_logical();
+        is_physical.then(|| self.configs.history(&target.source.name))
     }
 
     fn replica(&self, target: &ReadTarget) -> Result<postgres::Replica, DumpError> {
         let name = &target.replica.name;
-        let history = self.history(target);
-        let server = (history != History::default()).then_some(history.server);
+        let history = self.history(target).filter(|it| *it != History::default());
+        if history
+            .as_ref()
+            .is_some_and(|it| target.is_of_former_source(it))
+        {
+            return Err(DumpError {
+                error_code: &codes::dump_source::OTHER_SYSTEM,
+                message: format!("replica \"{name}\" belongs to the source's previous database"),
+                retry_policy: RangeRetryPolicy::Retry,
+            });
+        }
+        let server = history.map(|it| it.server);
         let applied = target
             .replica
             .is_logical()
@@ -144,6 +153,10 @@ impl PostgresReader {
     }
 }
 
+fn to_position(history: Option<&History>, at: Lsn) -> Lsn {
+    history.map_or(at, |history| history.position(at))
+}
+
 /// Compares only the fields that affect the pool. The source's epoch, pause state and similar
 /// fields are ignored.
 fn is_same(known: &ReadTarget, target: &ReadTarget) -> bool {
@@ -169,7 +182,7 @@ impl RowReader for PostgresReader {
                 bytes: table.byte_count,
                 row_estimate: table.row_estimate.unwrap_or_default(),
                 since_xid: position.since_xid,
-                planned_at: history.position(position.at),
+                planned_at: to_position(history.as_ref(), position.at),
             },
             heap: table.heap,
             has_toast: table.has_toast,
@@ -189,14 +202,16 @@ impl RowReader for PostgresReader {
             dump: order.dump,
             heap: order.heap.clone(),
             extent: order.extent,
-            at_least: history.lsn(order.at_least),
+            at_least: history
+                .as_ref()
+                .map_or(order.at_least, |it| it.lsn(order.at_least)),
             bytes_per_second: order.bytes_per_second,
             keys: order.keys.clone(),
         };
         let opened = replica.open(request).await.map_err(DumpError::from);
         let reader = opened.inspect_err(|error| self.forget(target, error))?;
         Ok(OpenedRows {
-            at: history.position(reader.at()),
+            at: to_position(history.as_ref(), reader.at()),
             rows: Box::new(Rows(reader)),
         })
     }

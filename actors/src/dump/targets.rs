@@ -43,11 +43,18 @@ pub(super) fn of_source(
     };
     let replicas = state.dump_sources().filter(|it| it.source == source);
     let mut targets: Vec<_> = replicas.map(|it| target(&it)).collect();
+    let registered = targets.len();
+    if let Some(history) = state.history(source) {
+        targets.retain(|target| !target.is_of_former_source(history));
+    }
     targets.sort_by_key(|target| Some(target.replica.name.as_str()) != first);
     if targets.is_empty() {
         return Err(TargetError::NoReplica(DumpError {
             error_code: &codes::dump::NO_REPLICA,
-            message: format!("source \"{source}\" has no replica"),
+            message: match registered {
+                0 => format!("source \"{source}\" has no replica"),
+                _ => format!("source \"{source}\" has only dump sources of its previous database"),
+            },
             retry_policy: RangeRetryPolicy::Fail,
         }));
     }

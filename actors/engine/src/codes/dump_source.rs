@@ -51,7 +51,7 @@ pub const OTHER_SYSTEM: ErrorCode = ErrorCode {
            server, or one of the two was recreated. Alternatively, the replica is a standby that stayed on \
            the old timeline after a failover. Its rows would be inconsistent with the stream.",
     next: "correct the replica's URL, or make the standby follow the source's primary; rebuild it with \
-           pg_basebackup or pg_rewind if necessary",
+           pg_basebackup or pg_rewind if necessary; after an upgrade, remove it and add a dump source of the new database",
 };
 
 pub const REPLICA_LAGGING: ErrorCode = ErrorCode {

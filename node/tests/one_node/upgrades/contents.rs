@@ -186,3 +186,46 @@ async fn a_switchover_names_the_unlogged_tables_that_keep_outdated_rows() -> Res
     .await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_other_database_serves_dumps_after_each_switchover() -> Result<()> {
+    let (harness, _new) =
+        upgrading("CREATE TABLE t (id bigint PRIMARY KEY); INSERT INTO t VALUES (1), (2)").await?;
+    let node = &harness.node;
+    for command in ["cutover", "rollback"] {
+        node.run(&format!("upgrade {command} shop {LONG_DOWNTIME}"))
+            .await?;
+        let mut consumer = node.join(&format!("shop/{command}"), &[]).await?;
+        node.run(&format!(
+            "dump start shop --table t --consumer {command} --detach"
+        ))
+        .await?;
+        assert!(consumer.take_until(2).await?.into_iter().eq(1..=2));
+        let is_finished = |it: &serde_json::Value| !it.to_string().contains("active");
+        node.until("dump ls", is_finished).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dump_after_a_cutover_does_not_read_the_old_databases_standby() -> Result<()> {
+    let (harness, new) =
+        upgrading("CREATE TABLE t (id bigint PRIMARY KEY); INSERT INTO t VALUES (1), (3)").await?;
+    let (node, standby) = (&harness.node, harness.server.standby().await?);
+    let url = standby.url("postgres");
+    node.run(&format!("replica add old --source shop --url {url}"))
+        .await?;
+    node.run(&format!("upgrade cutover shop {LONG_DOWNTIME}"))
+        .await?;
+    standby.stop_streaming().await?;
+    new.sql("UPDATE t SET id = 2 WHERE id = 1; UPDATE t SET id = 3 WHERE id = 3")
+        .await?;
+    harness.server.until("SELECT min(id) FROM t", "2").await?;
+
+    let mut consumer = node.join("shop/rows", &[]).await?;
+    node.run("dump start shop --table t --consumer rows --detach")
+        .await?;
+    assert_eq!(consumer.take_until(3).await?, [2, 3]);
+    let is_rejected = |it: &serde_json::Value| it.to_string().contains("PGC-E22");
+    node.until("replica show old", is_rejected).await.map(drop)
+}
