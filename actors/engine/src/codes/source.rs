@@ -763,6 +763,7 @@ pub const PGLOGICAL_LATE: ErrorCode = ErrorCode {
     title: "a table had rows before pglogical_output began to send it",
     text: "The node adds a new table or partition to the replication set within seconds, or when the source is \
            read again. The plugin does not send the changes from before that moment.",
-    next: "Send the table's rows: `pgcapture dump start NAME --table SCHEMA.TABLE`. Create partitions before \
+    next: "Send the table's rows: `pgcapture dump start NAME --table SCHEMA.TABLE`, and \
+           `pgcapture sink resync NAME` for each sink. Create partitions before \
            they get rows. `pgcapture source pause NAME` and `pgcapture source resume NAME` clear the warning.",
 };

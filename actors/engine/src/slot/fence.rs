@@ -5,7 +5,7 @@
 //! the slot reads the name of its current holder. It terminates an older epoch of the same cluster,
 //! and leaves every other client running.
 //!
-//! The sessions of a logical replica keep their names, and have a [`SessionOwner`] instead.
+//! The sessions of a logical replica or a verification keep their names, and have a [`SessionOwner`] instead.
 //!
 //! Neither is a security mechanism. They only keep cooperating clients from terminating each other.
 

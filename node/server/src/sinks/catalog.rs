@@ -33,6 +33,7 @@ pub(super) struct Catalog {
     pub(super) types: Vec<TypeLayout>,
     /// Whether event triggers record the schemas at each statement.
     pub(super) records_schemas: bool,
+    pub(super) is_pglogical: bool,
     /// By the source's clock, after the other fields were read.
     pub(super) read_at: PgTime,
 }
@@ -56,7 +57,10 @@ pub(super) async fn read(
         })?;
         let published = catalog::published_generated_columns(&mut connection, &source.publication);
         let unpublished = remove_generated(&mut schemas, &published.await?);
+        let pglogical =
+            catalog::pglogical::selection_of_slot(&mut connection, &source.slot).await?;
         Ok(Catalog {
+            is_pglogical: pglogical.is_some(),
             captured,
             schemas,
             unpublished,

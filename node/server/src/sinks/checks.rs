@@ -220,6 +220,16 @@ fn check_source(source: &Source, rules: &Rules, catalog: &Catalog) -> Vec<Check>
         let check = Check::with_code(CheckSeverity::Warning, &codes::source::DDL_MISSING, text);
         checks.push(check.next(next));
     }
+    if catalog.is_pglogical {
+        let text = format!(
+            "source {name} uses pglogical, so the sink is not notified that a new or replaced table or partition has rows"
+        );
+        checks.push(Check::with_code(
+            CheckSeverity::Warning,
+            &codes::source::PGLOGICAL_LATE,
+            text,
+        ));
+    }
     if source.paused {
         let text = format!("source {name} is paused, so the sink gets no new changes");
         checks.push(warning(text).next(format!("pgcapture source resume {name}")));

@@ -33,7 +33,7 @@ use super::{
     view::{self, Observed},
 };
 use crate::{
-    jobs::{JobKind, JobTable, NamedLocks, Runner, Started},
+    jobs::{JobKind, JobTable, NamedLocks, Runner, Started, terminate_former_sessions},
     sources::SourceError,
 };
 
@@ -66,6 +66,8 @@ pub(crate) struct Running {
     gate: Gate,
     /// `None` if the stored options do not parse.
     task: Option<Task<()>>,
+    /// Terminates the sessions of a verification on the sink's previous node.
+    _takeover: Task<()>,
     /// Keeps a halted sink in the count that divides the memory. Otherwise each sink that rejects a row
     /// would raise the limit of the next.
     _host: Option<Arc<NodeHost>>,
@@ -157,6 +159,11 @@ impl Sinks {
         let (status_tx, status) = watch::channel(Status::default());
         let (name, sink) = (sink.name.clone(), Arc::new(sink));
         let gate = Gate::default();
+        let (sources, stored) = (Arc::clone(&self.services.sources), Arc::clone(&sink));
+        let takeover = spawn(TaskKind::Sinks, &name, async move {
+            let source = || sources.connection_of(&stored.source);
+            terminate_former_sessions(&stored.name, stored.session_owner(), source).await;
+        });
         let definition = match sink.parse(&sink.user_options(), state) {
             Ok(definition) => definition,
             Err(error) => {
@@ -166,6 +173,7 @@ impl Sinks {
                     status,
                     gate,
                     task: None,
+                    _takeover: takeover,
                     _host: None,
                 };
             }
@@ -198,6 +206,7 @@ impl Sinks {
             status,
             gate,
             task: Some(task),
+            _takeover: takeover,
             _host: Some(counted),
         }
     }

@@ -12,6 +12,7 @@ use pgcapture_engine::{
         settings::SINK_KIND,
         stamp::Writer,
     },
+    slot::fence::SessionOwner,
 };
 use pgcapture_sinks::{definition::Definition, sink::Names};
 
@@ -281,6 +282,11 @@ impl StoredSink {
         let mut definition = Definition::parse(options, names, writer)?;
         definition.settings.former_rules = FormerRules::parse(&self.options)?;
         Ok(definition)
+    }
+
+    /// Returns the owner of the sessions that a verification opens on the source.
+    pub(super) fn session_owner(&self) -> SessionOwner {
+        SessionOwner::new(&self.writer_id(), self.source.epoch)
     }
 
     /// Targets store this ID, so its format must not change. The source's creation time survives

@@ -218,6 +218,7 @@ impl Verifier<'_> {
         self.check_running()?;
         let source = &self.stored.source;
         let config = self.services.sources.connection_of(source)?;
+        let config = config.with_owner(self.stored.session_owner());
         self.report_step("waiting for a snapshot of the source".to_owned());
         // The snapshot's position is not known yet, but the end of the change log precedes it.
         let end = self

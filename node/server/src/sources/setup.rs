@@ -299,7 +299,8 @@ impl SourcePlan {
             );
             self.fail(&source::PGLOGICAL_TABLES, text);
         }
-        let text = "with pglogical, a captured table can be dropped only with CASCADE";
+        let text = "with pglogical, a captured table can be dropped only with CASCADE, cannot be made unlogged, and rejects \
+                    UPDATE and DELETE while it has no key";
         self.warn(&source::PGLOGICAL_TABLES, text);
         let statements = [
             pglogical::create_set_sql(set),

@@ -1,0 +1,35 @@
+//! Removes the database sessions that a job's previous node has left behind.
+
+use std::time::Duration;
+
+use pgcapture_actors::postgres::{Config, former_sessions};
+use pgcapture_engine::{backoff::Backoff, slot::fence::SessionOwner};
+
+use super::retry::retry;
+use crate::sources::SourceError;
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+
+/// Retries until the database is reachable. Run it beside the job, which reports an unreachable database itself.
+pub(crate) async fn terminate_former_sessions(
+    job: &str,
+    owner: SessionOwner,
+    config: impl Fn() -> Result<Config, SourceError>,
+) {
+    let attempt = || async {
+        let config = config()?.on_primary();
+        let count = Box::pin(former_sessions::terminate(&config, owner)).await?;
+        if count > 0 {
+            let database = config.redacted();
+            tracing::warn!(
+                job,
+                database,
+                count,
+                "terminated the sessions of the job's previous node"
+            );
+        }
+        Ok(())
+    };
+    let report = |error: SourceError| tracing::debug!(job, %error, "cannot look for the sessions of a previous node");
+    retry(BACKOFF, attempt, report).await;
+}
