@@ -4,11 +4,14 @@
 //! The copy takes no lock that blocks the application, misses no changes, and retains no WAL on the
 //! source. Changes after the snapshot are in the source's change log, which the caller must retain
 //! before the copy starts. An interrupted copy keeps the pieces that have not changed since.
+//!
+//! A copy is finished only when the change log has reached its snapshot. A failover of the source that
+//! undoes a copied transaction then also undoes a captured one, which the applier sees as a gap.
 
 use std::{
     collections::BTreeMap,
     sync::{
-        Mutex, PoisonError,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
     time::Instant,
@@ -24,10 +27,13 @@ use pgcapture_engine::{
 use tokio::sync::watch;
 
 pub use crate::postgres::copy::{CopyError, Scope};
-use crate::postgres::{
-    Config,
-    apply::position::Position,
-    copy::{Archive, Plan, Programs, Snapshot, Stream, Target},
+use crate::{
+    log::ChangeLog,
+    postgres::{
+        Config,
+        apply::position::Position,
+        copy::{Archive, Plan, Programs, ServerRun, Snapshot, Stream, Target},
+    },
 };
 
 /// Default number of pieces copied concurrently. Each piece uses one session on each side, and
@@ -46,6 +52,8 @@ pub struct CopyOptions {
     /// Maximum number of pieces copied concurrently.
     pub streams_max: u32,
     pub piece_bytes: u64,
+    /// The source's change log. With `None`, the copy does not wait for capture.
+    pub log: Option<Arc<dyn ChangeLog>>,
 }
 
 /// Runs the initial copy and returns the position from which to apply the change log. Does nothing
@@ -72,6 +80,7 @@ pub async fn copy(
 
     set_step(progress, CopyStep::Schema);
     let mut source = snapshot.join(&options.source).await?;
+    let server = ServerRun::of(&mut source).await?;
     let programs = Programs::find(source.server_version()).await?;
     let mut plan = Plan::of(&mut source, &options.scope).await?;
     if plan.tables.is_empty() && !plan.is_whole {
@@ -83,22 +92,17 @@ pub async fn copy(
     }
     target.check(&mut source, &plan).await?;
     target.adapt(&mut source, &mut plan).await?;
-    let archive = Archive::read(
-        programs,
-        &options.source,
-        &mut source,
-        snapshot.name(),
-        &plan,
-    )
-    .await?;
+    let config = &options.source;
+    let archive = Archive::read(programs, config, &mut source, snapshot.name(), &plan).await?;
     let guarded = target.guarded_entries(&mut source, &plan).await?;
     let templates = target.column_templates(&mut source).await?;
     let tables = archive.section("pre-data", &guarded, &templates).await?;
     let indexes = archive.section("post-data", &guarded, &templates).await?;
     let is_guarded = tables.is_guarded || indexes.is_guarded;
     let corrections = plan.corrections(&mut source).await?;
-    // Include the piece size, because pieces cut at a different size cannot be reused.
-    let tables = format!("-- {}\n{}{corrections}", options.piece_bytes, tables.sql);
+    // Pieces cannot be reused if they were cut at another size, or if a failover may have undone their rows.
+    let (piece_bytes, timeline) = (options.piece_bytes, &server.timeline);
+    let tables = format!("-- {piece_bytes} {timeline}\n{}{corrections}", tables.sql);
     let id = &options.id;
     let sizes = match target.take_over(id, &snapshot, at, &plan, &tables).await? {
         Some(unfinished) => unfinished.sizes,
@@ -119,14 +123,38 @@ pub async fn copy(
         .await?;
     copy_rows(options, &snapshot, &plan, &pieces, missing, progress).await?;
 
-    set_step(progress, CopyStep::Indexes);
     let sequences = plan.sequences_sql(&mut source).await?;
     let views = plan.views_sql(&mut source).await?;
     let public = plan.public_schema_sql(&mut source).await?;
     let last = format!("{public}\n{}\n{sequences}\n{views}", indexes.sql);
+    // The remaining steps can take long, and need no lock on the source.
+    drop((source, snapshot));
+    set_step(progress, CopyStep::Capture);
+    until_captured(options, &server, at).await?;
+    set_step(progress, CopyStep::Indexes);
     target.finish(&options.id, &last, &position).await?;
     tracing::info!(replica = options.id, "the replica's initial copy finished");
     Ok(position)
+}
+
+/// Waits until the change log has every transaction that `server` committed before `at`.
+async fn until_captured(
+    options: &CopyOptions,
+    server: &ServerRun,
+    at: Lsn,
+) -> Result<(), CopyError> {
+    let Some(log) = &options.log else {
+        return Ok(());
+    };
+    let mut tail = log.tail();
+    while tail.borrow_and_update().resume_lsn < at {
+        log.request_progress(at);
+        tail.changed().await.map_err(|_| CopyError::Check {
+            error_code: &codes::LOG_STARTS_TOO_LATE,
+            what: "the change log was closed before it reached the snapshot".to_owned(),
+        })?;
+    }
+    server.check_current(&options.source).await
 }
 
 fn set_step(progress: &watch::Sender<CopyProgress>, step: CopyStep) {

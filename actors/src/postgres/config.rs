@@ -162,7 +162,7 @@ impl Config {
         self
     }
 
-    /// Lets a later owner of the same job terminate the sessions, with [`super::former_sessions::terminate`].
+    /// Lets a later owner of the same job terminate the sessions, with `former_sessions::terminate`.
     #[must_use]
     pub const fn with_owner(mut self, owner: SessionOwner) -> Self {
         self.owner = Some(owner);

@@ -1,6 +1,6 @@
 //! The SQL and external programs for the initial copy of a logical replica.
 //!
-//! In order of use: `preflight` runs the preflight checks. `snapshot` takes the source snapshot and
+//! In order of use: `preflight` and `encoding` run the checks. `snapshot` takes the source snapshot and
 //! finds its position. `tables` lists the tables to copy. `programs` and `archive` dump the schema.
 //! `guarded` keeps the owners' code from running as the replica's role while the schema is restored,
 //! and `superuser_code` finds the objects for which that is impossible. `column_order` keeps the order
@@ -43,7 +43,7 @@ pub use self::{
     refresh::{MaterializedView, Refreshes},
     resume::UnfinishedCopy,
     rows::Stream,
-    snapshot::Snapshot,
+    snapshot::{ServerRun, Snapshot},
     tables::{CopyTable, Plan, Scope},
     target::Target,
     whole::{Unsupported, unsupported},

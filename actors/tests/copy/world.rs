@@ -40,6 +40,7 @@ impl Harness {
             piece_bytes: 1 << 20,
             id: "shop".to_owned(),
             streams_max: 2,
+            log: None,
         }
     }
 

@@ -146,3 +146,38 @@ async fn a_standby_on_an_abandoned_timeline_is_not_read() -> Result<()> {
     harness.node.run(&rejected).await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_transactions_that_a_failover_undoes_before_their_capture_is_repeated()
+-> Result<()> {
+    let Some(setup) = Server::setup().with_major(FAILOVER_SLOTS_SINCE..)? else {
+        return Ok(());
+    };
+    let (server, replica) = tokio::try_join!(setup.clone().start(), setup.start())?;
+    let node =
+        Node::setup(PROGRAM).environment("PGCAPTURE_PG_BIN", &server.programs().to_string_lossy());
+    let mut harness = Harness::with(server, node.start().await?)?;
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'kept')";
+    harness.captures(schema, "").await?;
+    let standby = harness.server.standby().await?;
+    standby.has_slot("shop_pgcapture", &harness.server).await?;
+    harness.node.run("source pause shop").await?;
+    standby.caught_up(&harness.server).await?;
+    standby.stop_streaming().await?;
+    harness.server.sql("UPDATE t SET v = 'undone'").await?;
+    let url = replica.url("postgres");
+    let add = format!("replica add r1 --source shop --follow --url {url} --detach");
+    harness.node.run(&add).await?;
+    let waits = |it: &serde_json::Value| it.to_string().contains(r#""step":"capture""#);
+    harness.node.until("replica show r1", waits).await?;
+
+    harness.server.stop(Stop::Immediate).await?;
+    standby.promote().await?;
+    harness.link.redirect(standby.port()).await?;
+    standby
+        .sql("INSERT INTO t VALUES (2, 'new'); SELECT pg_switch_wal()")
+        .await?;
+    harness.node.run("source resume shop").await?;
+    let rows = "SELECT string_agg(v, ' ' ORDER BY id) FROM t";
+    replica.until(rows, "kept new").await
+}

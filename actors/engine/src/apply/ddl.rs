@@ -25,7 +25,7 @@ pub enum Replay {
     Message(String),
     /// The statement's text was not recorded.
     Unknown,
-    /// The row has bytes that are not UTF-8, which only the encoding SQL_ASCII allows.
+    /// The row has bytes that are not UTF-8, as a database with the encoding SQL_ASCII can.
     NotUtf8,
 }
 

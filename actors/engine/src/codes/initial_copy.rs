@@ -25,6 +25,7 @@ pub const ALL: &[&ErrorCode] = &[
     &NO_STAND_INS,
     &OTHER_ENCODING,
     &DEFINITION_NOT_UTF8,
+    &SNAPSHOT_UNCERTAIN,
 ];
 
 pub const NO_TOOLS: ErrorCode = ErrorCode {
@@ -235,4 +236,12 @@ pub const DEFINITION_NOT_UTF8: ErrorCode = ErrorCode {
            The copy is retried, and continues when the definition is corrected.",
     next: "find the bytes that the message names in the output of `pg_dump --schema-only`, and correct that \
            definition on the source",
+};
+
+pub const SNAPSHOT_UNCERTAIN: ErrorCode = ErrorCode {
+    code: "PGC-I23",
+    title: "the source's server may have lost transactions that the initial copy contains",
+    text: "The server restarted or failed over before its changes had been captured up to the copy's snapshot. The copy \
+           is repeated with a new snapshot. After a restart, it keeps the pieces that have not changed.",
+    next: "no action is needed",
 };

@@ -32,6 +32,48 @@ pub struct Snapshot {
     pub(super) horizon: u64,
 }
 
+/// One run of a primary server. Only a failover or a restart can undo transactions that a snapshot has seen.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServerRun {
+    /// In hexadecimal, and empty on a standby.
+    pub timeline: String,
+    started_at: String,
+}
+
+impl ServerRun {
+    /// # Errors
+    ///
+    /// Fails if the connection is lost.
+    pub async fn of(source: &mut Connection) -> Result<Self, CopyError> {
+        let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN '' ELSE left(pg_walfile_name(pg_current_wal_lsn()), 8) END \
+             AS timeline, extract(epoch FROM pg_postmaster_start_time())::text AS started_at";
+        let run = async {
+            let row = source.query_one(sql, &[]).await?;
+            Ok(Self {
+                timeline: row.get("timeline")?,
+                started_at: row.get("started_at")?,
+            })
+        };
+        run.await
+            .map_err(CopyError::on_source("identify the server"))
+    }
+
+    /// Fails unless the source's address still leads to this run.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the source is unreachable.
+    pub async fn check_current(&self, config: &Config) -> Result<(), CopyError> {
+        let config = config.clone().with_application_name("pgcapture/copy");
+        let source = Connection::connect(&config, Replication::Off).await;
+        if Self::of(&mut source.map_err(CopyError::on_source("connect"))?).await? == *self {
+            return Ok(());
+        }
+        let what = "the source's server has restarted or failed over since the snapshot";
+        Err(CopyError::check(&codes::SNAPSHOT_UNCERTAIN, what))
+    }
+}
+
 impl Snapshot {
     /// Takes a snapshot of the source.
     ///

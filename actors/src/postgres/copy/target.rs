@@ -72,6 +72,10 @@ const LEFTOVER_OBJECTS: &str = "SELECT CASE i.type WHEN 'statistics object' THEN
 pub(super) const SETTINGS: &str = "SET check_function_bodies = false; \
      SET client_min_messages = warning; SET search_path = ''; SET row_security = off; ";
 
+/// Commits to disk even on a server whose commits are asynchronous. The cluster never repeats a finished copy.
+const DURABLE_COMMIT: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'local', true) \
+     WHERE pg_catalog.current_setting('synchronous_commit') = 'off'; COMMIT";
+
 /// A session that holds the replica's lock.
 #[derive(Debug)]
 pub struct Target {
@@ -267,7 +271,7 @@ impl Target {
         position: &Position,
     ) -> Result<(), CopyError> {
         let sql = format!(
-            "{SETTINGS}BEGIN;\n{sql}\n; {}; {}; {CLEAR_PROGRESS}; COMMIT",
+            "{SETTINGS}BEGIN;\n{sql}\n; {}; {}; {CLEAR_PROGRESS}; {DURABLE_COMMIT}",
             remember_new_hooks_sql(),
             position::write_sql(id, position)
         );

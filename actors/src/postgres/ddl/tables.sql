@@ -427,7 +427,7 @@ $function$;
 -- Tells whether the rewrite of a table gives the same values on a replica: the statement only changes the types of
 -- columns, with casts at most. A cast from text runs the type's input function, which may read the clock ('now') or the
 -- catalog unless it is immutable. The search_path is unknown, so every type of that name counts. Enums are the same on a
--- replica.
+-- replica. A cast to bytea depends on the encoding, which a replica need not share.
 CREATE OR REPLACE FUNCTION pgcapture.only_casts(words text)
 RETURNS boolean LANGUAGE sql STABLE AS $function$
     SELECT coalesce(regexp_replace(words,

@@ -163,6 +163,9 @@ impl<'a> Destination<'a> {
                 "retrying" => check_replica(replica).map(|it| failing(it, "it is retrying")),
                 "copying" => {
                     let text = match replica.copy() {
+                        Some(copy) if copy.step == "capture" => {
+                            "its initial copy waits until the source has been captured up to its snapshot".to_owned()
+                        }
                         Some(copy) => format!(
                             "its initial copy has {} of {} tables",
                             copy.tables_done, copy.tables

@@ -40,6 +40,7 @@ pub(crate) fn progress_text(replica: &ReplicaView) -> String {
     match copy.step.as_str() {
         "snapshot" => "waiting for a snapshot of the source".to_owned(),
         "schema" => "creating tables".to_owned(),
+        "capture" => "waiting until the source has been captured up to the snapshot".to_owned(),
         "indexes" => "creating indexes and constraints".to_owned(),
         _ => format!(
             "{} of {}, {} of {} table(s){}",

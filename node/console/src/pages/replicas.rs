@@ -183,6 +183,7 @@ fn initial_copy(copy: &CopyView) -> [Html; 2] {
         "snapshot" => "waiting for a snapshot",
         "schema" => "creating the tables",
         "rows" => "copying the rows",
+        "capture" => "waiting for capture",
         "indexes" => "creating the indexes",
         other => other,
     };

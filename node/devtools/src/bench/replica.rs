@@ -355,6 +355,7 @@ impl Servers {
             },
             id: STREAM.to_owned(),
             streams_max: STREAMS_MAX,
+            log: None,
             piece_bytes: PIECE_BYTES,
         };
         let (progress, _) = watch::channel(CopyProgress::default());

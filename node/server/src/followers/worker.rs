@@ -17,7 +17,7 @@ use pgcapture_actors::{
     cursors::{Cursor, CursorStore, SubscriptionId},
     log::{ChangeLog, gate::Gate, paced::paced, routed::RoutedLog, selected::selected},
     memory::{Converter, MemoryBudget},
-    postgres::{self, former_sessions},
+    postgres,
     supervise::{TaskKind, spawn},
 };
 use pgcapture_engine::{
@@ -40,7 +40,7 @@ use super::{
     upstream::FollowedSource,
 };
 use crate::{
-    jobs::retry,
+    jobs::{retry, terminate_former_sessions},
     sources::{Secrets, SourceError, Sources, diagnostic},
 };
 
@@ -83,20 +83,12 @@ impl Worker {
     /// Runs until dropped. After a halt, the worker only reports status. Resuming the replica
     /// creates a new worker.
     pub(super) async fn run(self) {
-        // The agent and the applier report an unreachable database, and the applier must not wait for the source.
-        let on_source = || self.terminate_former_sessions(|| self.source());
-        let on_replica = || self.terminate_former_sessions(|| self.target());
-        let report = |failure: Diagnostic| {
-            tracing::debug!(
-                replica = self.follower.name,
-                code = failure.code,
-                "{}",
-                failure.text
-            );
-        };
+        let (follower, sources) = (&self.follower, &self.sources);
+        let source = || sources.connection_of(&sources.get(&follower.source)?);
+        let replica = || self.secrets.connection_of(follower);
         tokio::join!(
-            retry(BACKOFF, on_source, report),
-            retry(BACKOFF, on_replica, report),
+            terminate_former_sessions(&follower.name, self.owner, source),
+            terminate_former_sessions(&follower.name, self.owner, replica),
             Box::pin(self.replicate())
         );
     }
@@ -107,25 +99,6 @@ impl Worker {
             retry(BACKOFF, || self.copy(), report).await;
         }
         match retry(BACKOFF, || self.follow(), report).await {}
-    }
-
-    async fn terminate_former_sessions(
-        &self,
-        config: impl FnOnce() -> Result<postgres::Config, Diagnostic>,
-    ) -> Result<(), Diagnostic> {
-        let config = config()?.on_primary();
-        let count = Box::pin(former_sessions::terminate(&config, self.owner)).await;
-        let count = count.map_err(|error| diagnostic(error.error_code(), with_causes(&error)))?;
-        if count > 0 {
-            let (replica, database) = (self.follower.name.as_str(), config.redacted());
-            tracing::warn!(
-                replica,
-                database,
-                count,
-                "terminated the sessions of the replica's previous node"
-            );
-        }
-        Ok(())
     }
 
     fn report(&self, diagnostic: Diagnostic) {
@@ -195,6 +168,7 @@ impl Worker {
             id: self.follower.log_id(),
             streams_max: STREAMS_MAX,
             piece_bytes: PIECE_BYTES,
+            log: Some(Arc::<RoutedLog>::clone(&self.log)),
         };
         let subscription = self.follower.subscription(&source.stream);
         let held = self.end_of_log().await?;
@@ -269,6 +243,13 @@ impl Worker {
         removed.map_err(|error| diagnostic(error.error_code, error.to_string()))
     }
 
+    fn is_of_upgrade(&self) -> bool {
+        let state = self.consensus.state();
+        let state = state.borrow();
+        let upgrade = state.upgrade(&self.follower.source);
+        upgrade.is_ok_and(|it| it.replica == self.follower.name)
+    }
+
     /// Applies changes from the change log.
     async fn follow(&self) -> Result<Infallible, Diagnostic> {
         let subscription = self.subscription()?;
@@ -303,6 +284,7 @@ impl Worker {
             let now = status.borrow().clone();
             state = now.state;
             let tail = *self.log.tail().borrow();
+            tracker.is_of_upgrade = self.is_of_upgrade();
             self.status.send_replace(tracker.update(&now, tail.last));
             // After a restore the replica is ahead of the change log. The subscription must stay
             // behind until the agent has compared it with the slot and has passed any gap.
@@ -340,6 +322,7 @@ impl Worker {
 struct StatusTracker {
     replica: String,
     source: String,
+    is_of_upgrade: bool,
     started_at: PgTime,
     /// When the replica was last caught up.
     caught_up_at: PgTime,
@@ -355,6 +338,7 @@ impl StatusTracker {
         Self {
             replica: follower.name.clone(),
             source: follower.source.clone(),
+            is_of_upgrade: false,
             started_at: clock::now(),
             caught_up_at: PgTime(0),
             lag: gauge!("pgcapture_replica_lag_seconds", replica()),
@@ -414,11 +398,17 @@ impl StatusTracker {
         }
         let (name, source) = (&self.replica, &self.source);
         if LOST_CHANGES.iter().any(|it| it.code == diagnostic.code) {
-            let next = format!(
-                "{}. To remove the replica: pgcapture replica rm {name} --yes. To add it with an empty \
-                 database: pgcapture replica add {name} --source {source} --follow --url URL",
-                diagnostic.next
-            );
+            let commands = match self.is_of_upgrade {
+                true => format!(
+                    "To end the upgrade: pgcapture upgrade finish {source} --yes. To start it again with an empty \
+                     database: pgcapture upgrade start {source} --to URL"
+                ),
+                false => format!(
+                    "To remove the replica: pgcapture replica rm {name} --yes. To add it with an empty \
+                     database: pgcapture replica add {name} --source {source} --follow --url URL"
+                ),
+            };
+            let next = format!("{}. {commands}", diagnostic.next);
             return Diagnostic { next, ..diagnostic };
         }
         let skip = format!("replica skip {name}");

@@ -52,7 +52,7 @@ fn migrating() -> SourceError {
 
 fn replica_stopped(name: &str, state: FollowerState) -> SourceError {
     let next = format!(
-        "see the reason with `pgcapture replica show {name}`, then run `pgcapture replica resume {name}`"
+        "see the reason with `pgcapture replica show {name}`; if it can be corrected, then run `pgcapture replica resume {name}`"
     );
     wrong_state(format!("replica {name} is {}", state.as_str()), next)
 }

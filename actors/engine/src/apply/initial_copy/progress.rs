@@ -14,6 +14,8 @@ pub enum CopyStep {
     Schema,
     /// Copying the rows.
     Rows,
+    /// Waiting until the change log has reached the snapshot.
+    Capture,
     /// Creating indexes and constraints.
     Indexes,
 }
@@ -26,6 +28,7 @@ impl CopyStep {
             Self::Snapshot => "snapshot",
             Self::Schema => "schema",
             Self::Rows => "rows",
+            Self::Capture => "capture",
             Self::Indexes => "indexes",
         }
     }
