@@ -14,7 +14,7 @@ use std::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
-    time::Instant,
+    time::{Duration, Instant},
     vec,
 };
 
@@ -24,7 +24,7 @@ use pgcapture_engine::{
     codes::initial_copy as codes,
     lsn::Lsn,
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, time::timeout};
 
 pub use crate::postgres::copy::{CopyError, Scope};
 use crate::{
@@ -39,6 +39,9 @@ use crate::{
 /// Default number of pieces copied concurrently. Each piece uses one session on each side, and
 /// reads as fast as one disk and one core allow.
 pub const STREAMS_MAX: u32 = 4;
+
+/// How often a copy that waits for capture checks that the source's server has not been replaced.
+const SERVER_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug)]
 pub struct CopyOptions {
@@ -147,14 +150,23 @@ async fn until_captured(
         return Ok(());
     };
     let mut tail = log.tail();
-    while tail.borrow_and_update().resume_lsn < at {
+    loop {
         log.request_progress(at);
-        tail.changed().await.map_err(|_| CopyError::Check {
-            error_code: &codes::LOG_STARTS_TOO_LATE,
-            what: "the change log was closed before it reached the snapshot".to_owned(),
-        })?;
+        let reached = async { tail.wait_for(|tail| tail.resume_lsn >= at).await.is_ok() };
+        let reached = timeout(SERVER_CHECK_INTERVAL, reached).await;
+        // An idle server that was promoted before `at` may never reach it.
+        server.check_current(&options.source).await?;
+        match reached {
+            Ok(true) => return Ok(()),
+            Ok(false) => {
+                return Err(CopyError::Check {
+                    error_code: &codes::LOG_STARTS_TOO_LATE,
+                    what: "the change log was closed before it reached the snapshot".to_owned(),
+                });
+            }
+            Err(_elapsed) => {}
+        }
     }
-    server.check_current(&options.source).await
 }
 
 fn set_step(progress: &watch::Sender<CopyProgress>, step: CopyStep) {

@@ -9,6 +9,7 @@
 //! [`RangeReader`] is the interface between nodes. The leader's controller chooses the node that
 //! reads a range, and that node reads it for the holder of the ticket.
 
+mod former;
 mod handle;
 
 mod plan;
@@ -53,6 +54,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::{
     applied_database::AppliedDatabase,
+    former::current_dump_sources,
     handle::DumpControllerHandle,
     hub::{OtherNodes, ReaderNode},
     plan::{DumpRequest, ScheduledRange, TableRequest},

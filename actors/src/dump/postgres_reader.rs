@@ -19,7 +19,7 @@ use pgcapture_engine::{
 
 use super::{
     DumpError, OpenedRows, RangeRetryPolicy, RangeSpec, ReadTarget, ResolvedTable, ResolvedTables,
-    RowBatch, RowReader, RowSource,
+    RowBatch, RowReader, RowSource, former::is_of_former_source,
 };
 use crate::{
     memory::RangeQuota,
@@ -87,7 +87,7 @@ impl PostgresReader {
         let history = self.history(target).filter(|it| *it != History::default());
         if history
             .as_ref()
-            .is_some_and(|it| target.is_of_former_source(it))
+            .is_some_and(|it| is_of_former_source(&target.replica, &target.source, it))
         {
             return Err(DumpError {
                 error_code: &codes::dump_source::OTHER_SYSTEM,

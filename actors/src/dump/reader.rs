@@ -11,11 +11,10 @@ use pgcapture_engine::{
     cluster::{Replica, Source, TableLayout},
     dump::{DumpId, Extent, Heap, KeyRange, ReplicaFacts},
     lsn::Lsn,
-    slot::history::History,
 };
 
 use super::{DumpError, RowBatch};
-use crate::{memory::RangeQuota, postgres::Config, postgres::dump::Sharing};
+use crate::{memory::RangeQuota, postgres::dump::Sharing};
 
 /// Reads rows and catalogs from dump sources.
 #[async_trait]
@@ -118,18 +117,4 @@ pub trait RowSource: Debug + Send {
     ///
     /// After an error, the preceding rows are valid but incomplete.
     async fn next(&mut self) -> Result<Option<RowBatch>, DumpError>;
-}
-
-impl ReadTarget {
-    /// Returns whether this is a standby, or the database itself, that the source had before a switchover or another
-    /// change of its server. Its rows are outdated, and its LSNs are unrelated to the source's.
-    pub(super) fn is_of_former_source(&self, history: &History) -> bool {
-        if self.replica.is_logical() || history.branches.is_empty() {
-            return false;
-        }
-        // Both databases of an upgrade can be on one server.
-        let database = |url: &str| Config::parse(url).ok().map(|it| it.database().to_owned());
-        self.replica.system_identifier != history.server.system_identifier
-            || database(&self.replica.url) != database(&self.source.url)
-    }
 }

@@ -5,7 +5,9 @@ use pgcapture_engine::{
     codes,
 };
 
-use super::{DumpError, RangeRetryPolicy, ReadTarget, ResolvedTables, hub::Hub};
+use super::{
+    DumpError, RangeRetryPolicy, ReadTarget, ResolvedTables, former::current_dump_sources, hub::Hub,
+};
 
 /// The reason why there is no dump source to query.
 #[derive(Debug)]
@@ -41,17 +43,13 @@ pub(super) fn of_source(
         replica: replica.clone(),
         source: definition.clone(),
     };
-    let replicas = state.dump_sources().filter(|it| it.source == source);
-    let mut targets: Vec<_> = replicas.map(|it| target(&it)).collect();
-    let registered = targets.len();
-    if let Some(history) = state.history(source) {
-        targets.retain(|target| !target.is_of_former_source(history));
-    }
+    let replicas = current_dump_sources(state, definition);
+    let mut targets: Vec<_> = replicas.iter().map(|it| target(it)).collect();
     targets.sort_by_key(|target| Some(target.replica.name.as_str()) != first);
     if targets.is_empty() {
         return Err(TargetError::NoReplica(DumpError {
             error_code: &codes::dump::NO_REPLICA,
-            message: match registered {
+            message: match state.replicas_of(source).count() {
                 0 => format!("source \"{source}\" has no replica"),
                 _ => format!("source \"{source}\" has only dump sources of its previous database"),
             },

@@ -60,7 +60,7 @@ const AS_STORED: &str = "SET client_encoding = 'SQL_ASCII'";
 /// How often the server checks that the client is still connected while a statement produces no
 /// output. Each check costs one system call. Without it, the server notices only at its next send.
 const CLIENT_CHECK_INTERVAL: &str = "1s";
-/// Makes the server notice within a minute that the node's machine is gone. The system's default is two hours.
+/// Makes the server notice within a minute that the node's machine is down or unreachable. The default is two hours.
 const KEEPALIVES: &str =
     "SET tcp_keepalives_idle = 30; SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 3";
 /// How long the server waits for each terminated session to exit. A decoding session checks for

@@ -174,9 +174,7 @@ async fn a_copy_of_transactions_that_a_failover_undoes_before_their_capture_is_r
     harness.server.stop(Stop::Immediate).await?;
     standby.promote().await?;
     harness.link.redirect(standby.port()).await?;
-    standby
-        .sql("INSERT INTO t VALUES (2, 'new'); SELECT pg_switch_wal()")
-        .await?;
+    standby.sql("INSERT INTO t VALUES (2, 'new')").await?;
     harness.node.run("source resume shop").await?;
     let rows = "SELECT string_agg(v, ' ' ORDER BY id) FROM t";
     replica.until(rows, "kept new").await

@@ -220,10 +220,10 @@ pub const NO_STAND_INS: ErrorCode = ErrorCode {
 
 pub const OTHER_ENCODING: ErrorCode = ErrorCode {
     code: "PGC-I21",
-    title: "the replica's database has another encoding than the source",
+    title: "the replica's database has a different encoding from the source",
     text: "Text keeps its characters, but not its bytes. For text that is not ASCII, the replica therefore gets \
-           other results from md5, octet_length, casts to bytea, byte escapes in literals, and the hash function \
-           of a partitioned table. A role with such a name logs in with the name's bytes in UTF8.",
+           different results from md5, octet_length, casts to bytea, byte escapes in literals, and the hash function \
+           of a partitioned table. A role whose name is not ASCII logs in with the name's bytes in UTF8.",
     next: "give the replica's database the source's encoding; or check the objects that the message names, and run \
            `pgcapture replica verify NAME` after the copy and after migrations",
 };

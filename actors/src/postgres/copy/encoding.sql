@@ -1,4 +1,4 @@
--- The fields of the engine's `apply::encoding::Dependents`. $1 has the OIDs of the copied tables, and $2 tells whether the
+-- The fields of the engine's `apply::encoding::Dependents`. $1 has the OIDs of the copied tables, and $2 is true if the
 -- replica gets the whole schema.
 WITH relation AS (
     SELECT

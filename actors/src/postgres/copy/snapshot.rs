@@ -140,6 +140,8 @@ impl Snapshot {
         let config = config.clone().with_application_name("pgcapture/copy");
         let connection = Connection::connect(&config, Replication::Off).await;
         let mut connection = connection.map_err(CopyError::on_source("connect"))?;
+        let checked = connection.enable_disconnect_check().await;
+        checked.map_err(CopyError::on_source("connect"))?;
         let joined = connection.batch_execute(&self.begin_sql()).await;
         joined.map_err(CopyError::on_source("import the snapshot"))?;
         Ok(connection)

@@ -24,6 +24,7 @@ use pgcapture_actors::{
     consensus::Consensus,
     dump::{
         DumpControllerHandle, DumpError, OpenedRows, RangeSpec, ReadTarget, RowBatch, RowReader,
+        current_dump_sources,
     },
 };
 use pgcapture_engine::{
@@ -195,20 +196,19 @@ impl AgentService {
             };
             status.map(|status| (is_bad(&status.health), status.running_count))
         };
-        let physical = state
-            .replicas_of(&source.name)
-            .filter(|it| !it.is_logical());
-        let replica = physical.min_by_key(rank).map(Cow::Borrowed);
+        let current = current_dump_sources(state, source);
+        let current = || current.iter().map(Cow::as_ref);
+        let replica = current().filter(|it| !it.is_logical()).min_by_key(rank);
         // Always choose the same logical replica. Otherwise, page numbers would refer to different
         // rows in different calls.
-        let replica = replica.or_else(|| state.dump_sources().find(|it| it.source == source.name));
+        let replica = replica.or_else(|| current().next());
         let replica = replica.ok_or_else(|| {
             let name = &source.name;
             let next = codes::dump::NO_REPLICA.next.replace("SOURCE", name);
             not_ready(format!("source {name} has no replica; {next}"))
         })?;
         Ok(ReadTarget {
-            replica: replica.into_owned(),
+            replica: replica.clone(),
             source: source.clone(),
         })
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use pgcapture_actors::dump::current_dump_sources;
 use pgcapture_engine::{
     cluster::{OptionChanges, ReplicaKind, Source, State},
     codes,
@@ -112,7 +113,13 @@ pub(super) fn matching(
 pub(super) fn check_dump_source(state: &State, source: &Source) -> Result<(), SourceError> {
     let name = &source.name;
     let add = format!("pgcapture replica add NAME --source {name} --url URL");
-    let of_kind = |kind| state.replicas_of(name).find(|it| it.kind == kind);
+    let current = current_dump_sources(state, source);
+    let registered = || {
+        current
+            .iter()
+            .filter(|it| state.replicas.contains_key(&it.name))
+    };
+    let of_kind = |kind| registered().find(|it| it.kind == kind);
     // Without a standby, dumps prefer logical replicas. Only those that pgcapture itself writes
     // deliver the source's type OIDs and published columns.
     let logical = of_kind(ReplicaKind::Logical).filter(|_| of_kind(ReplicaKind::Standby).is_none());
@@ -132,7 +139,7 @@ pub(super) fn check_dump_source(state: &State, source: &Source) -> Result<(), So
                 "add a physical standby, which dumps prefer: {add}; or remove replica {replica}"
             ),
         )
-    } else if state.dump_sources().any(|it| it.source == *name) {
+    } else if !current.is_empty() {
         return Ok(());
     } else {
         (
