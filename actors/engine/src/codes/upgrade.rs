@@ -115,8 +115,8 @@ pub const LEFT_OVER: ErrorCode = ErrorCode {
     text: "A leftover slot retains WAL. Leftover triggers add a few microseconds to each statement. The \
            other objects are in schema pgcapture and are harmless.",
     next: "while the upgrade exists, upgrade finish retries the cleanup; afterwards, source rm retries it in the source. \
-           In the database that is not the source, run SELECT pg_drop_replication_slot('SLOT') for a slot. Once \
-           the upgrade has ended, follow \"Clean up by hand\" in docs/upgrades.md for the other objects",
+           For the other database, follow \"Clean up by hand\" in docs/upgrades.md once the upgrade has ended. \
+           You can drop a slot there at once: SELECT pg_drop_replication_slot('SLOT');",
 };
 
 pub const NOT_REPLICATED: ErrorCode = ErrorCode {
