@@ -1,6 +1,4 @@
 //! Recognizes the dump sources of a source's previous database, which stay registered after a switchover.
-//!
-//! Their rows are outdated, and their LSNs are unrelated to those of the current database.
 
 use std::borrow::Cow;
 
@@ -13,13 +11,8 @@ use crate::postgres::Config;
 
 /// Returns whether a dump source belongs to the source's previous database.
 pub(super) fn is_of_former_source(replica: &Replica, source: &Source, history: &History) -> bool {
-    if replica.is_logical() || history.branches.is_empty() {
-        return false;
-    }
-    // Both databases of an upgrade can be on one server.
     let database = |url: &str| Config::parse(url).ok().map(|it| it.database().to_owned());
-    replica.system_identifier != history.server.system_identifier
-        || database(&replica.url) != database(&source.url)
+    replica.is_of_former_database(history, database(&replica.url) == database(&source.url))
 }
 
 /// Returns the dump sources of the source's current database, in the order of [`State::dump_sources`].

@@ -25,6 +25,7 @@ mod waits;
 pub(in crate::postgres) use self::{
     new_slot::enable_failover,
     schemas::SCHEMAS,
+    server::TIMELINE,
     slots::{STAND_IN_SUFFIX, current_slot, stand_in_name},
     spares::{publication_names, spare_members, spares, with_spares},
     tables::is_key,

@@ -25,7 +25,7 @@ mod refresh;
 mod resume;
 mod rows;
 mod selected;
-
+mod session;
 mod snapshot;
 pub(super) mod superuser_code;
 mod superuser_statements;

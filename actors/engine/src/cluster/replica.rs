@@ -14,6 +14,7 @@ use super::source::{InvalidName, SecretRef};
 use crate::{
     codes::{self, ErrorCode},
     lsn::PgTime,
+    slot::history::History,
 };
 
 /// Maximum number of dump sources. Each is health-checked every second.
@@ -55,6 +56,17 @@ impl Replica {
     #[must_use]
     pub fn is_logical(&self) -> bool {
         self.kind == ReplicaKind::Logical
+    }
+
+    /// Returns whether this dump source belongs to the database that its source had before a switchover. Its rows are
+    /// then outdated, and its LSNs are unrelated to those of the current database.
+    ///
+    /// Both databases of an upgrade can be on one server, so the caller compares the names of the databases.
+    #[must_use]
+    pub fn is_of_former_database(&self, history: &History, has_same_database_name: bool) -> bool {
+        let is_current =
+            has_same_database_name && self.system_identifier == history.server.system_identifier;
+        !self.is_logical() && !history.branches.is_empty() && !is_current
     }
 
     /// Returns whether both have the same settings, ignoring creation time.

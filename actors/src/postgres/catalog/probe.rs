@@ -15,7 +15,7 @@ use pgcapture_engine::{
 };
 
 use super::{
-    server::{FLUSH_LSN, flush_lsn, system_identifier},
+    server::{FLUSH_LSN, TIMELINE, flush_lsn, system_identifier},
     slots::{self, SlotHolder, SlotState},
     standbys::{self, Standbys},
 };
@@ -57,9 +57,7 @@ pub async fn probe_source(
     let (stand_in, spares) = (slots::stand_in_name(slot), spare_names(publication));
     let server = format!(
         "SELECT current_setting('wal_level') AS wal_level, {FLUSH_LSN}, \
-         (SELECT system_identifier FROM pg_control_system()) AS system_identifier, \
-         CASE WHEN pg_is_in_recovery() THEN NULL \
-         ELSE substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8) END AS timeline_hex"
+         (SELECT system_identifier FROM pg_control_system()) AS system_identifier, {TIMELINE}"
     );
     let names = std::iter::once(publication).chain(spares.iter().map(String::as_str));
     let publications = format!(
@@ -101,9 +99,7 @@ impl SourceProbe {
             self.wal_level = row.get("wal_level")?;
             self.flush_lsn = flush_lsn(row)?;
             self.system_identifier = system_identifier(row)?;
-            let timeline: Option<String> = row.get("timeline_hex")?;
-            let timeline = timeline.and_then(|hex| u32::from_str_radix(&hex, 16).ok());
-            self.timeline = timeline.unwrap_or_default();
+            self.timeline = row.get::<Option<u32>>("timeline")?.unwrap_or_default();
         } else if row.has("publication_oid") {
             let (oid, name) = (row.get("publication_oid")?, row.get("pubname")?);
             if spares.contains(&name) {

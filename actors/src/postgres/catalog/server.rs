@@ -82,6 +82,11 @@ pub(super) fn flush_lsn(row: &Row) -> Result<Lsn, PgError> {
     Ok(row.get::<Option<Lsn>>("flush_lsn")?.unwrap_or_default())
 }
 
+/// The result column `timeline`, which is NULL on a standby. It comes from the name of the WAL file, because after a
+/// promotion the control file has the old timeline until the next checkpoint.
+pub(in crate::postgres) const TIMELINE: &str = "CASE WHEN NOT pg_is_in_recovery() \
+     THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int8 END AS timeline";
+
 /// The identifier is unsigned, but `pg_control_system()` returns it as an `int8`.
 pub(super) fn system_identifier(row: &Row) -> Result<u64, PgError> {
     row.get("system_identifier").map(i64::cast_unsigned)

@@ -73,7 +73,7 @@ impl Programs {
         command.stdin(Stdio::null()).kill_on_drop(true);
         command
             .env("LC_ALL", "C")
-            .env("PGAPPNAME", "pgcapture/copy");
+            .env("PGAPPNAME", super::session::APPLICATION_NAME);
         // Environment variables meant for other connections must not affect this one. Its
         // connection string is complete.
         for name in ["PGOPTIONS", "PGSERVICE", "PGSERVICEFILE", "PGPASSWORD"] {

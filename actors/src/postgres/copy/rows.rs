@@ -12,9 +12,9 @@ use pgcapture_engine::{
 };
 use postgres_protocol::message::{backend::Message, frontend};
 
-use super::{CopyError, CopyTable, Snapshot, resume, tables::locked_file, target};
+use super::{CopyError, CopyTable, Snapshot, resume, session, tables::locked_file, target};
 use crate::postgres::{
-    Config, Connection, PgError, Replication,
+    Config, Connection, PgError,
     connection::{
         copy,
         framing::frame_bytes,
@@ -41,22 +41,15 @@ pub struct Stream {
 impl Stream {
     /// Connects to the source and the replica.
     pub async fn open(source: &Config, target: &Config) -> Result<Self, CopyError> {
-        let config = source.clone().with_application_name("pgcapture/copy");
-        let source = async {
-            let mut source = Connection::connect(&config, Replication::Off).await?;
-            source.enable_disconnect_check().await.map(|()| source)
-        };
-        let source = source.await;
+        let source = session::connect(source).await;
+        let source = source.map_err(CopyError::on_source("connect"))?;
         let mut target = target::connect(target).await?;
         // Only the copy's last transaction must be durable, and its commit also flushes all earlier
         // ones. The tables of an extension already have their triggers and foreign keys, which must not fire.
         let settings = "SET synchronous_commit = off; SET session_replication_role = replica";
         let relaxed = target.batch_execute(settings).await;
         relaxed.map_err(CopyError::on_target("connect"))?;
-        Ok(Self {
-            source: source.map_err(CopyError::on_source("connect"))?,
-            target,
-        })
+        Ok(Self { source, target })
     }
 
     /// Copies the rows of a piece and records the piece as copied, in one transaction.

@@ -11,9 +11,11 @@ use std::time::Duration;
 use pgcapture_engine::{codes::initial_copy as codes, lsn::Lsn};
 use tokio::time::timeout;
 
-use super::CopyError;
+use super::{CopyError, session};
 use crate::postgres::{
-    Config, Connection, PgError, Replication, catalog::slot_waits_for, quote_ident, quote_literal,
+    Config, Connection, PgError, Replication,
+    catalog::{TIMELINE, slot_waits_for},
+    quote_ident, quote_literal,
     row::only,
 };
 
@@ -35,8 +37,8 @@ pub struct Snapshot {
 /// One run of a primary server. Only a failover or a restart can undo transactions that a snapshot has seen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerRun {
-    /// In hexadecimal, and empty on a standby.
-    pub timeline: String,
+    /// `None` on a standby.
+    pub timeline: Option<u32>,
     started_at: String,
 }
 
@@ -45,10 +47,11 @@ impl ServerRun {
     ///
     /// Fails if the connection is lost.
     pub async fn of(source: &mut Connection) -> Result<Self, CopyError> {
-        let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN '' ELSE left(pg_walfile_name(pg_current_wal_lsn()), 8) END \
-             AS timeline, extract(epoch FROM pg_postmaster_start_time())::text AS started_at";
+        let sql = format!(
+            "SELECT {TIMELINE}, extract(epoch FROM pg_postmaster_start_time())::text AS started_at"
+        );
         let run = async {
-            let row = source.query_one(sql, &[]).await?;
+            let row = source.query_one(&sql, &[]).await?;
             Ok(Self {
                 timeline: row.get("timeline")?,
                 started_at: row.get("started_at")?,
@@ -64,8 +67,7 @@ impl ServerRun {
     ///
     /// Also fails if the source is unreachable.
     pub async fn check_current(&self, config: &Config) -> Result<(), CopyError> {
-        let config = config.clone().with_application_name("pgcapture/copy");
-        let source = Connection::connect(&config, Replication::Off).await;
+        let source = session::connect(config).await;
         if Self::of(&mut source.map_err(CopyError::on_source("connect"))?).await? == *self {
             return Ok(());
         }
@@ -83,7 +85,9 @@ impl Snapshot {
     /// names those transactions.
     pub async fn take(config: &Config) -> Result<Self, CopyError> {
         let doing = "take a snapshot";
-        let config = config.clone().with_application_name("pgcapture/copy");
+        let config = config
+            .clone()
+            .with_application_name(session::APPLICATION_NAME);
         let keeper = Connection::connect(&config, Replication::Database).await;
         let mut keeper = keeper.map_err(CopyError::on_source("connect"))?;
         // A temporary slot's name only needs to be unique on this server while the slot exists.
@@ -137,11 +141,8 @@ impl Snapshot {
     ///
     /// Fails if the source is unreachable or the snapshot no longer exists.
     pub async fn join(&self, config: &Config) -> Result<Connection, CopyError> {
-        let config = config.clone().with_application_name("pgcapture/copy");
-        let connection = Connection::connect(&config, Replication::Off).await;
+        let connection = session::connect(config).await;
         let mut connection = connection.map_err(CopyError::on_source("connect"))?;
-        let checked = connection.enable_disconnect_check().await;
-        checked.map_err(CopyError::on_source("connect"))?;
         let joined = connection.batch_execute(&self.begin_sql()).await;
         joined.map_err(CopyError::on_source("import the snapshot"))?;
         Ok(connection)

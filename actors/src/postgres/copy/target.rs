@@ -18,7 +18,7 @@ use pgcapture_engine::{
 
 use super::{CopyError, CopyTable, Plan, Snapshot, error::without_row, whole};
 use crate::postgres::{
-    Config, Connection, PgError, Replication,
+    Config, Connection, PgError,
     apply::{
         hooks::remember_new_hooks_sql,
         position::{self, Position, PositionError},
@@ -361,15 +361,10 @@ async fn drop_leftovers_sql(replica: &mut Connection) -> Result<String, PgError>
     Ok(together.into_iter().chain(each).collect())
 }
 
-/// Connects to the replica, with the server's client disconnect check enabled.
+/// Connects to the replica.
 pub(super) async fn connect(config: &Config) -> Result<Connection, CopyError> {
-    let config = config.clone().with_application_name("pgcapture/copy");
-    let connected = async {
-        let mut connection = Connection::connect(&config, Replication::Off).await?;
-        connection.enable_disconnect_check().await?;
-        Ok(connection)
-    };
-    connected.await.map_err(CopyError::on_target("connect"))
+    let connected = super::session::connect(config).await;
+    connected.map_err(CopyError::on_target("connect"))
 }
 
 /// Returns a message that names the relations in `created` that already exist. Ignores the objects of

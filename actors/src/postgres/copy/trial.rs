@@ -3,8 +3,10 @@
 
 use pgcapture_engine::{apply::fallback::is_transient, codes::initial_copy as codes};
 
-use super::{Archive, CopyError, Plan, Programs, Scope, Section, Target, target::SETTINGS, whole};
-use crate::postgres::{Config, Connection, PgError, Replication};
+use super::{
+    Archive, CopyError, Plan, Programs, Scope, Section, Target, session, target::SETTINGS, whole,
+};
+use crate::postgres::{Config, Connection, PgError};
 
 /// The source's schema, ready for a trial restore.
 #[derive(Debug)]
@@ -93,9 +95,7 @@ impl TrialRestore {
 
 /// Unlike the snapshot of a copy, this one has no position, so it needs no slot and waits for no transaction.
 async fn export_snapshot(config: &Config) -> Result<(Connection, String), PgError> {
-    let config = config.clone().with_application_name("pgcapture/copy");
-    let mut source = Connection::connect(&config, Replication::Off).await?;
-    source.enable_disconnect_check().await?;
+    let mut source = session::connect(config).await?;
     let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL search_path = ''";
     source.batch_execute(begin).await?;
     let name = source.query_value("SELECT pg_export_snapshot()", &[]);

@@ -48,14 +48,14 @@ pub(super) async fn clock_skew(session: &mut Session) -> Result<Duration, PgErro
 
 pub(super) async fn server(session: &mut Session) -> Result<Server, PgError> {
     let info = catalog::server_info(&mut session.connection).await?;
-    // After a promotion, the control file has the old timeline until the next checkpoint. Unlike
-    // `pg_stat_activity`, `pg_stat_replication` shows every role's walsenders to every role.
-    let sql = "SELECT CASE WHEN NOT pg_is_in_recovery() \
-               THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int8 END AS timeline, \
-               (SELECT count(*) FROM pg_stat_replication) AS walsenders, \
-               (wal_bytes / greatest(1, extract(epoch FROM now() - stats_reset) / 3600))::int8 AS hourly \
-               FROM pg_stat_wal";
-    let row = session.connection.query_one(sql, &[]).await?;
+    // Unlike `pg_stat_activity`, `pg_stat_replication` shows every role's walsenders to every role.
+    let sql = format!(
+        "SELECT {}, (SELECT count(*) FROM pg_stat_replication) AS walsenders, \
+         (wal_bytes / greatest(1, extract(epoch FROM now() - stats_reset) / 3600))::int8 AS hourly \
+         FROM pg_stat_wal",
+        catalog::TIMELINE
+    );
+    let row = session.connection.query_one(&sql, &[]).await?;
     Ok(Server {
         system_identifier: info.system_identifier,
         timeline: row.get::<Option<u32>>("timeline")?.unwrap_or(info.timeline),

@@ -7,6 +7,7 @@ use pgcapture_engine::{decode::wal::Format, lsn::Lsn};
 use super::error::WalError;
 use crate::postgres::{
     Config, Connection, PgError, Replication, ReplicationEvent,
+    catalog::TIMELINE,
     history::{WalInfo, wal_info},
     row::only,
 };
@@ -127,10 +128,8 @@ async fn bytes_before(walsender: Connection, slot: &str, end: Lsn) -> Result<Vec
 
 /// Returns the system identifier and the timeline of a primary.
 pub async fn identity(control: &mut Connection) -> Result<(Option<u64>, Option<u32>), PgError> {
-    // Use the WAL file name, because the last checkpoint may still be on the previous timeline.
-    let sql = "SELECT system_identifier, ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int8 AS timeline \
-               FROM pg_control_system()";
-    let row = control.query_one(sql, &[]).await?;
+    let sql = format!("SELECT system_identifier, {TIMELINE} FROM pg_control_system()");
+    let row = control.query_one(&sql, &[]).await?;
     let system_identifier: Option<i64> = row.get("system_identifier")?;
     Ok((
         system_identifier.map(i64::cast_unsigned),

@@ -10,7 +10,7 @@ use crate::sources::SourceError;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
-/// Retries until the database is reachable. Run it beside the job, which reports an unreachable database itself.
+/// Retries until the database is reachable. Run it beside the job.
 pub(crate) async fn terminate_former_sessions(
     job: &str,
     owner: SessionOwner,
@@ -30,6 +30,8 @@ pub(crate) async fn terminate_former_sessions(
         }
         Ok(())
     };
-    let report = |error: SourceError| tracing::debug!(job, %error, "cannot look for the sessions of a previous node");
+    let report = |error: SourceError| {
+        tracing::warn!(job, %error, "cannot terminate the sessions of a previous node; retrying");
+    };
     retry(BACKOFF, attempt, report).await;
 }

@@ -8,6 +8,8 @@ use crate::{
         fixtures::{remove_source, with_sources},
     },
     dump::schedule::fixtures::plan,
+    lsn::Lsn,
+    slot::history::Branch,
 };
 
 fn replica(name: &str) -> Replica {
@@ -158,4 +160,31 @@ fn removing_a_source_removes_its_replicas_and_dumps() {
     assert_eq!(state.replicas.keys().collect::<Vec<_>>(), ["r2"]);
     let sources: Vec<_> = state.dumps.values().map(|dump| &dump.source).collect();
     assert_eq!(sources, ["audit"]);
+}
+
+#[test]
+fn a_switchover_outdates_the_dump_sources_of_another_server_or_database() {
+    let history = |system_identifier, branch_count| {
+        let mut history = History::default();
+        history.server.system_identifier = system_identifier;
+        let branch = Branch {
+            incarnation: 1,
+            begins: Lsn::default(),
+            left_at: Lsn::default(),
+            undone: Some(0),
+        };
+        history.branches = vec![branch; branch_count];
+        history
+    };
+    let standby = replica("standby");
+    assert!(!standby.is_of_former_database(&history(7, 1), true));
+    assert!(standby.is_of_former_database(&history(8, 1), true));
+    assert!(standby.is_of_former_database(&history(7, 1), false));
+    // Without a switchover, a mismatch is an error that the dump reports.
+    assert!(!standby.is_of_former_database(&history(8, 0), false));
+    let logical = Replica {
+        kind: ReplicaKind::Logical,
+        ..standby
+    };
+    assert!(!logical.is_of_former_database(&history(8, 1), false));
 }
