@@ -56,7 +56,7 @@ use crate::{
 const BYTES_MAX: usize = 16 << 20;
 /// How often an idle replica is polled for the position that it has flushed to disk.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How often the replica is polled for tables that an operator has marked for recopying.
+/// How often the replica is polled for a changed position, and for tables that an operator has marked for recopying.
 const POLL_STALE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the applier holds locks while it waits for the rest of a transaction.
 const INCOMPLETE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -106,10 +106,7 @@ pub(super) async fn run(
     };
     life.prepare().await?;
     if is_new {
-        life.writer
-            .commit(position.clone(), 0)
-            .await
-            .map_err(|ended| life.error(ended))?;
+        life.writer.session.start_at(&options.id, &position).await?;
     }
     status.send_modify(|status| {
         status.state = ApplyState::Applying;
@@ -124,6 +121,7 @@ pub(super) async fn run(
         }
         life.row_by_row_until = Some(life.last_read);
         life.roll_back().await?;
+        life.writer.check_position().await?;
     }
 }
 
@@ -182,10 +180,16 @@ impl Attempt<'_> {
     /// Returns the error that ends this attempt. A conflict is recorded in the replica, so that an
     /// operator can skip it.
     async fn fail(&mut self, ended: Abort) -> Result<ApplyError, ApplyError> {
+        if matches!(
+            ended,
+            Abort::Conflict | Abort::Error(ApplyError::Conflict(_))
+        ) {
+            self.writer.roll_back().await?;
+            self.writer.check_position().await?;
+        }
         if let Abort::Error(ApplyError::Conflict(conflict)) = &ended
             && self.writer.options.upstream.is_some()
         {
-            self.writer.roll_back().await?;
             let id = &self.writer.options.id;
             self.writer.session.record_halt(id, conflict).await?;
         }
@@ -206,6 +210,7 @@ impl Attempt<'_> {
                         self.commit().await?;
                         if self.poll_stale_at <= Instant::now() {
                             self.poll_stale_at = Instant::now() + POLL_STALE_INTERVAL;
+                            self.writer.check_position().await?;
                             self.writer.poll_stale().await?;
                             self.writer.refresh_stand_ins().await?;
                         }

@@ -44,6 +44,9 @@ pub enum ApplyError {
         /// Name of the change log.
         id: String,
     },
+    /// Another session has replaced the position that the applier stored.
+    #[error("the database no longer has position {stored}, which the applier stored")]
+    PositionChanged { stored: Checkpoint },
     /// The change log reports a gap.
     #[error("the change log has a gap after {after}: {reason}")]
     Gap {
@@ -91,6 +94,7 @@ impl ApplyError {
             Self::Copy(error) => error.error_code(),
             Self::ForeignPosition { .. } => &codes::FOREIGN_POSITION,
             Self::NoPosition { .. } => &codes::NO_POSITION,
+            Self::PositionChanged { .. } => &codes::POSITION_CHANGED,
             Self::Gap { .. } => &codes::GAP,
             Self::Evicted => &codes::EVICTED,
             Self::Conflict(conflict) => conflict.error_code(),
@@ -116,7 +120,7 @@ impl ApplyError {
             Self::Postgres(error) => error.retry_policy(),
             // A terminated session may briefly keep holding the lock.
             Self::Position(_) => RetryPolicy::Retry,
-            Self::Copy(_) | Self::Evicted => RetryPolicy::Rebuild,
+            Self::Copy(_) | Self::Evicted | Self::PositionChanged { .. } => RetryPolicy::Rebuild,
             Self::Log(error) => match error {
                 LogError::Removed { .. }
                 | LogError::Corrupt { .. }

@@ -261,9 +261,12 @@ impl<'a> Writer<'a> {
         transactions: u64,
     ) -> Result<(), Abort> {
         self.open();
-        self.flush_and_wait().await?;
+        self.planner.drain(self.session.statements());
+        let stored = self.position.checkpoint.lsn;
+        self.session.advance(&self.options.id, stored, &position);
+        self.session.sync().await.map_err(classify_fault)?;
         self.has_stale = self.has_stale && self.session.has_stale().await?;
-        self.session.commit(&self.options.id, &position);
+        self.session.commit();
         self.session.sync().await.map_err(classify_fault)?;
         self.is_open = false;
         self.position = position;
@@ -294,6 +297,17 @@ impl<'a> Writer<'a> {
             self.poll_durability().await?;
         }
         Ok(())
+    }
+
+    /// Fails if another session has replaced the stored position, as a restore of the database does. The rows then
+    /// belong to that position. No transaction may be open.
+    pub(super) async fn check_position(&mut self) -> Result<(), ApplyError> {
+        let stored = self.position.checkpoint;
+        let found = self.session.position(&self.options.id).await?;
+        match found.is_some_and(|it| it.checkpoint.lsn == stored.lsn) {
+            true => Ok(()),
+            false => Err(ApplyError::PositionChanged { stored }),
+        }
     }
 
     /// Updates the durable position, which survives a crash of the target. The session must have no

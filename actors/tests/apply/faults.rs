@@ -134,3 +134,30 @@ fn a_database_without_a_position_is_an_error() {
         stopped.join().await.unwrap().unwrap();
     });
 }
+
+#[test]
+fn a_restore_under_a_running_applier_loses_nothing() {
+    const BACKUP: &str = "CREATE TEMP TABLE b_account AS TABLE account; CREATE TEMP TABLE b_seen AS TABLE seen; \
+         CREATE TEMP TABLE b_sources AS TABLE pgcapture.sources";
+    const RESTORE: &str = "TRUNCATE account, seen, pgcapture.sources; INSERT INTO account TABLE b_account; \
+         INSERT INTO seen TABLE b_seen; INSERT INTO pgcapture.sources TABLE b_sources";
+    on_node_runtime(async {
+        let mut pair = bank().await;
+        let applier = pair.apply();
+        pair.applied(&applier).await;
+        pair.target.run(BACKUP).await;
+        pair.run("INSERT INTO account VALUES (99, 0)").await;
+        // The first change applies to the restored rows too, and the second one conflicts with them.
+        for change in [
+            "INSERT INTO seen VALUES (1, 1)",
+            "UPDATE account SET balance = 1 WHERE id = 99",
+        ] {
+            pair.applied(&applier).await;
+            pair.target.run(RESTORE).await;
+            pair.run(change).await;
+            pair.applied(&applier).await;
+            pair.assert_same("SELECT * FROM account").await;
+        }
+        assert_equal(pair, &applier).await;
+    });
+}

@@ -20,6 +20,7 @@ pub const ALL: &[&ErrorCode] = &[
     &SUBSCRIPTION_RESERVED,
     &EVICTED,
     &BLOCKED,
+    &POSITION_CHANGED,
 ];
 
 pub const SECOND_APPLIER: ErrorCode = ErrorCode {
@@ -174,4 +175,13 @@ pub const BLOCKED: ErrorCode = ErrorCode {
     text: "Another session in the replica's database holds a lock that the next change needs. A long query can \
            hold up replayed DDL in this way. The replica continues as soon as the lock is released.",
     next: "find that process in `pg_stat_activity` on the replica, and end its transaction or wait for it",
+};
+
+pub const POSITION_CHANGED: ErrorCode = ErrorCode {
+    code: "PGC-A18",
+    title: "another session changed the position of a logical replica",
+    text: "The row in `pgcapture.sources` is not the one that the applier stored. A backup of the replica was probably \
+           restored into its database. The applier starts again from the position that it finds.",
+    next: "if the restore was not a single transaction, run `pgcapture replica verify NAME` when it has ended; pause a \
+           replica before you restore it",
 };

@@ -163,14 +163,12 @@ pub async fn read(connection: &mut Connection, id: &str) -> Result<Option<Positi
     }))
 }
 
-/// Returns the statement that stores a position. Run it in the same transaction as the changes that
-/// the position covers.
+/// Returns a query for the columns of a position's row.
 ///
 /// The Go implementation starts reading its topic at message `mid`. If `mid` is an RFC 3339
 /// timestamp, it starts one second earlier and drops the changes that the position already covers.
 /// Storing the commit time in `mid` therefore works for every change log backend.
-#[must_use]
-pub fn write_sql(id: &str, position: &Position) -> String {
+fn row_sql(id: &str, position: &Position) -> String {
     let Checkpoint { lsn, seq } = position.checkpoint;
     let seq = seq.min(SEQ_MAX);
     let time = match position.commit_time {
@@ -178,12 +176,31 @@ pub fn write_sql(id: &str, position: &Position) -> String {
         PgTime(micros) => format!("{POSTGRES_EPOCH} + {micros} * interval '1 microsecond'"),
     };
     format!(
-        "INSERT INTO pgcapture.sources AS s (id, commit, seq, commit_ts, mid, apply_ts) \
-         SELECT {}, '{lsn}', {seq}, t, convert_to(to_char(t AT TIME ZONE 'UTC', {RFC_3339}), 'UTF8'), now() \
-         FROM (SELECT {time}) v (t) ON CONFLICT (id) DO UPDATE \
-         SET commit = excluded.commit, seq = excluded.seq, commit_ts = excluded.commit_ts, \
-         mid = coalesce(excluded.mid, s.mid), apply_ts = excluded.apply_ts",
+        "SELECT {}::text AS id, '{lsn}'::pg_lsn AS commit, {seq} AS seq, t AS commit_ts, \
+         convert_to(to_char(t AT TIME ZONE 'UTC', {RFC_3339}), 'UTF8') AS mid, now() AS apply_ts FROM (SELECT {time}) v (t)",
         quote_literal(id)
+    )
+}
+
+const SET_ROW: &str = "SET commit = excluded.commit, seq = excluded.seq, commit_ts = excluded.commit_ts, \
+     mid = coalesce(excluded.mid, s.mid), apply_ts = excluded.apply_ts";
+
+/// Returns the statement that stores a position. Run it in the same transaction as the changes that
+/// the position covers.
+#[must_use]
+pub fn write_sql(id: &str, position: &Position) -> String {
+    let row = row_sql(id, position);
+    format!(
+        "INSERT INTO pgcapture.sources AS s (id, commit, seq, commit_ts, mid, apply_ts) {row} \
+         ON CONFLICT (id) DO UPDATE {SET_ROW}"
+    )
+}
+
+/// Like [`write_sql`], but the statement updates no row unless the stored position has the LSN `expected`.
+pub(super) fn advance_sql(id: &str, expected: Lsn, position: &Position) -> String {
+    let row = row_sql(id, position);
+    format!(
+        "UPDATE pgcapture.sources s {SET_ROW} FROM ({row}) excluded WHERE s.id = excluded.id AND s.commit = '{expected}'"
     )
 }
 

@@ -228,6 +228,11 @@ impl Session {
         position::read(&mut self.connection, id).await
     }
 
+    /// Stores the first position of change log `id`. No statements may be in flight.
+    pub async fn start_at(&mut self, id: &str, start: &Position) -> Result<(), PgError> {
+        position::write(&mut self.connection, id, start).await
+    }
+
     /// Returns the statement queue, which [`Self::send`] and [`Self::sync`] flush.
     pub fn statements(&mut self) -> &mut impl StatementSink {
         &mut self.outbox
@@ -239,14 +244,27 @@ impl Session {
         self.outbox.query(sql, &[Expected::Done]);
     }
 
-    /// Queues the position update and `COMMIT`.
-    pub fn commit(&mut self, id: &str, position: &Position) {
+    /// Queues the position update. It fails with a row count mismatch unless the stored position has the LSN `expected`.
+    pub fn advance(&mut self, id: &str, expected: Lsn, position: &Position) {
+        self.end_pipeline();
+        let sql = position::advance_sql(id, expected, position);
+        self.outbox.query(&sql, &[Expected::Rows(1)]);
+    }
+
+    /// Queues `COMMIT`.
+    pub fn commit(&mut self) {
         for statement in self.muting.restore() {
             self.run(&statement);
         }
-        let sql = format!("{}; COMMIT", position::write_sql(id, position));
-        self.outbox
-            .query(&sql, &[Expected::Rows(1), Expected::Commit]);
+        self.outbox.query("COMMIT", &[Expected::Commit]);
+    }
+
+    /// Queues a sync point if necessary. After an error, the server ignores all messages before it.
+    fn end_pipeline(&mut self) {
+        let last = self.outbox.expected.back();
+        if last.is_some_and(|last| *last != Expected::Ready) {
+            self.outbox.sync();
+        }
     }
 
     /// Returns the server's WAL insert LSN and flush LSN. No statements may be in flight.
@@ -299,14 +317,7 @@ impl Session {
     ///
     /// Returns the first unexpected response as a [`PipelineError`].
     pub async fn sync(&mut self) -> Result<(), PipelineError> {
-        if self
-            .outbox
-            .expected
-            .back()
-            .is_some_and(|last| *last != Expected::Ready)
-        {
-            self.outbox.sync();
-        }
+        self.end_pipeline();
         self.send().await?;
         while !self.outbox.expected.is_empty() {
             self.read_response().await?;
