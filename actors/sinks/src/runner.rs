@@ -50,15 +50,18 @@ pub async fn run(
 ) {
     let sink = definition.names().sink.clone();
     let mut retry = Retry::new(&definition, status.clone());
+    let mut target = TargetWriter::new(definition.clone(), &host, status.clone());
     let error = loop {
         let Err(error) = Box::pin(run_session(
             &definition,
             &host,
             &status,
             gate.clone(),
+            &mut target,
             &mut retry,
         ))
         .await;
+        target.close();
         if let Err(error) = retry.wait(error).await {
             break error;
         }
@@ -78,11 +81,11 @@ async fn run_session(
     host: &Arc<dyn Host>,
     status: &watch::Sender<Status>,
     gate: Gate,
+    target: &mut TargetWriter,
     retry: &mut Retry,
 ) -> Result<Infallible, SinkError> {
     let mut collecting = definition.collecting(host.as_ref()).await?;
     collecting.batching.bytes = collecting.batching.bytes.min(host.batch_bytes_max());
-    let mut target = TargetWriter::new(definition.clone(), host, status.clone());
     let position = target.open().await?;
     if let Some(key) = &collecting.mask_key {
         target.use_mask_key(key).await?;
@@ -110,7 +113,7 @@ async fn run_session(
 }
 
 async fn write(
-    mut target: TargetWriter,
+    target: &mut TargetWriter,
     mut resync: Resync,
     retry: &mut Retry,
     mut queue: mpsc::Receiver<Order>,
@@ -128,7 +131,7 @@ async fn write(
                 acks.send(ack).await.map_err(|_| reader::stopped())?;
             }
             _ = polls.tick() => {
-                resync.advance(&mut target, retry).await?;
+                resync.advance(target, retry).await?;
                 target.save_position().await?;
                 retry.idled();
             }

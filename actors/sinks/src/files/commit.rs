@@ -192,6 +192,7 @@ impl Committer {
         files: &[NewFile],
         position: Option<Checkpoint>,
     ) -> Result<(), SinkError> {
+        self.check_not_restored().await?;
         let position = position.max(self.position);
         let manifest = &self.next_manifest(position, files);
         let store = Arc::clone(&self.store);
@@ -224,6 +225,19 @@ impl Committer {
         })
         .await?;
         self.unstage(manifest).await
+    }
+
+    /// The next manifest would hide that the target has lost commits, which a new claim finds.
+    async fn check_not_restored(&self) -> Result<(), SinkError> {
+        let latest = manifest_numbers(self.store()).await?.into_iter().max();
+        if latest >= Some(self.number) {
+            return Ok(());
+        }
+        let message = format!(
+            "the target has lost {}; it was emptied or restored",
+            layout::manifest(self.number)
+        );
+        Err(SinkError::new(&sink::UNAVAILABLE, message))
     }
 
     fn next_manifest(&self, position: Option<Checkpoint>, files: &[NewFile]) -> Manifest {

@@ -163,6 +163,11 @@ impl TargetWriter {
         Ok(opened.position)
     }
 
+    /// Ends a session. The stored position is kept, so that the next session notices a target that has lost it.
+    pub(super) fn close(&mut self) {
+        (self.sink, self.dead_letter_sink) = (None, None);
+    }
+
     /// Takes `&mut self` because a sink is not `Sync`, and the future must be `Send`.
     async fn open_dead_letters(&mut self) -> Result<Option<Box<dyn Sink>>, SinkError> {
         let Some(connector) = self

@@ -42,6 +42,9 @@ enum Response {
     /// Stores the batch, but the response is lost.
     StoresAndFails,
     Rejects(usize),
+    Stores,
+    /// The target was emptied, which the sink notices as a position that is not its own.
+    IsEmptied,
 }
 
 #[derive(Default)]
@@ -147,7 +150,11 @@ impl Sink for Shared {
         let mut world = self.world();
         let failed = |code| Err(SinkError::new(code, "scripted").into());
         let result = match world.responses.pop_front() {
-            None => Ok(()),
+            None | Some(Response::Stores) => Ok(()),
+            Some(Response::IsEmptied) => {
+                world.position = None;
+                return failed(&sink::FENCED);
+            }
             Some(Response::StoresAndFails) => failed(&sink::UNAVAILABLE),
             Some(Response::Fails(code)) => return failed(code),
             Some(Response::Rejects(index)) => {
@@ -364,6 +371,14 @@ async fn a_target_that_lost_changes_needs_a_resync_which_does_not_block_new_chan
     assert!(matches!(&requests[..], [it] if it.table.is_none() && it.is_approved));
     assert_eq!(status.resync_error.unwrap().message, "no dump source");
     assert_eq!((status.state, shared.world().acked), (State::Running, 5));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_session_notices_a_loss_that_the_cluster_state_would_not_show() {
+    let shared = Shared::new(9, [Response::Stores, Response::IsEmptied]);
+    shared.run(&[]).await;
+    let requests: Vec<_> = shared.progress().requests.into_values().collect();
+    assert!(matches!(&requests[..], [it] if it.table.is_none()));
 }
 
 #[tokio::test(start_paused = true)]

@@ -80,7 +80,9 @@ impl View for SinkView {
     fn cells(&self) -> Vec<String> {
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "–".to_owned());
         let span = |seconds| human_duration(Duration::from_secs_f64(seconds));
-        let stale: Vec<_> = self.stale.iter().map(|it| it.label().to_owned()).collect();
+        let mut stale: Vec<_> = self.stale.iter().map(|it| it.label().to_owned()).collect();
+        stale.sort_unstable();
+        stale.dedup();
         vec![
             self.name.clone(),
             self.source.clone(),

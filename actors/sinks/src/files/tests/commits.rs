@@ -9,7 +9,7 @@ use super::support::{
     assert_complete, assert_equal_files, check, code, crash, fence, ids, inserts, local, names,
     open, resume, write_whole_and_streamed,
 };
-use crate::files::commit::MANIFESTS_KEPT;
+use crate::files::{commit::MANIFESTS_KEPT, layout};
 
 #[tokio::test]
 async fn a_crash_at_any_step_loses_and_duplicates_nothing() -> Result<()> {
@@ -174,5 +174,19 @@ async fn a_file_that_does_not_fit_in_memory_is_written_whole() -> Result<()> {
     let folder = Folder::new(None)?;
     write_whole_and_streamed(&local(folder.path(), Format::Json, &[])).await;
     assert_equal_files(folder.path());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_writer_does_not_hide_that_its_last_commit_was_removed() -> Result<()> {
+    let folder = Folder::new(None)?;
+    let target = local(folder.path(), Format::Json, &[]);
+    let mut sink = open(&target).await?.sink;
+    let batches = [inserts(1..2), inserts(2..3), inserts(3..4)];
+    sink.write(&batches[0]).await.unwrap();
+    sink.write(&batches[1]).await.unwrap();
+    fs::remove_file(folder.path().join(layout::manifest(3)))?;
+    assert!(sink.write(&batches[2]).await.is_err());
+    assert_eq!(open(&target).await?.position, batches[0].position);
     Ok(())
 }
