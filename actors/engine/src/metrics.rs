@@ -163,7 +163,7 @@ pub const GROUPS: &[MetricGroup] = parts! {
             "Number of dump ranges that each node is reading, as assigned by the leader.";
         Counter pgcapture_dump_node_chunks_total(node)
             "Number of dump ranges that this node assigned while it was the leader, by reading node.";
-        Gauge pgcapture_replica_lag_seconds(replica) "Replica lag behind its source.";
+        Gauge pgcapture_replica_lag_seconds(replica) "Replica lag. For a logical replica it starts at the change log, and omits any delay of capture.";
         Gauge pgcapture_replica_state(replica source state) "1 for a logical replica's current state and 0 for \
              the others, reported by the node that owns its source.";
         Counter pgcapture_replica_applied_changes_total(replica)

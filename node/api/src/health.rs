@@ -63,11 +63,13 @@ impl HealthView {
         checks.extend(sinks.err().map(|error| not_listed("sinks", error)));
         checks.extend(replicas.err().map(|error| not_listed("replicas", error)));
         let listed = consumers.iter().flat_map(|list| &list.consumers);
-        let overtaken = listed.filter(|it| it.overtaken);
-        checks.extend(overtaken.filter_map(|it| ConsumerView::from(it.clone()).problem()));
-        let replicas = replicas.unwrap_or_default();
+        let (replicas, sinks) = (replicas.unwrap_or_default(), sinks.unwrap_or_default());
+        for consumer in listed.filter(|it| it.overtaken) {
+            let consumer = ConsumerView::from(consumer.clone());
+            checks.extend(consumer.problem());
+            checks.extend(check_overtaken_job(&consumer, replicas, sinks));
+        }
         checks.extend(replicas.iter().filter_map(check_replica));
-        let sinks = sinks.unwrap_or_default();
         checks.extend(sinks.iter().flat_map(check_sink));
         let running = sinks.iter().filter(|it| it.state == SinkState::Running);
         let (errors, warnings): (Vec<_>, Vec<_>) = checks.iter().partition(|it| it.is_error());
@@ -99,6 +101,35 @@ pub(crate) fn not_listed(what: &str, error: &DiagnosticView) -> Check {
     let DiagnosticView { text, next, .. } = error.clone();
     let check = Check::named(CheckSeverity::Error, what).next(next);
     Check { text, ..check }
+}
+
+/// Reports a paused replica or sink that retention has overtaken. One that runs reports the loss itself.
+fn check_overtaken_job(
+    consumer: &ConsumerView,
+    replicas: &[ReplicaView],
+    sinks: &[SinkView],
+) -> Option<Check> {
+    let job = consumer.serves.as_deref()?;
+    let next = match job.split_once(' ')? {
+        ("replica", name) => {
+            replicas
+                .iter()
+                .find(|it| it.name == name && it.state == "paused")?;
+            format!(
+                "it needs a new initial copy; `pgcapture replica resume {name}` halts it and prints the commands"
+            )
+        }
+        ("sink", name) => {
+            sinks
+                .iter()
+                .find(|it| it.name == name && it.state == SinkState::Paused)?;
+            format!("run `pgcapture sink resume {name}`; its tables then need a resync")
+        }
+        _ => return None,
+    };
+    let text = "the change log no longer has changes that it has not written";
+    let check = Check::with_code(CheckSeverity::Error, &codes::log::REMOVED, text);
+    Some(check.with_name(job.to_owned()).next(next))
 }
 
 fn check_sink(sink: &SinkView) -> Vec<Check> {
@@ -277,7 +308,8 @@ fn check_of(severity: CheckSeverity, name: String, diagnostic: Trouble) -> Check
 #[cfg(test)]
 mod tests {
     use pgcapture_proto::admin::v1::{
-        ClusterMember, FollowerProgress, Replica, Sink, SourceDefinition, StaleTables,
+        ClusterMember, Consumer, FollowerProgress, Replica, ReplicaDefinition, Sink,
+        SourceDefinition, StaleTables,
     };
 
     use super::*;
@@ -365,6 +397,47 @@ mod tests {
             assert_eq!(view.healthy, problems == 0);
             let running = usize::from(state == SinkState::Running);
             assert_eq!((view.sinks, view.sinks_running), (1, running));
+        }
+    }
+
+    #[test]
+    fn a_paused_job_that_retention_has_overtaken_is_a_problem() {
+        let consumers = ["replica copy", "sink olap"].map(|job| Consumer {
+            serves: job.to_owned(),
+            overtaken: true,
+            ..Consumer::default()
+        });
+        let consumers = ListConsumersResponse {
+            consumers: consumers.into(),
+            ..ListConsumersResponse::default()
+        };
+        for (replica_state, sink_state, count) in [
+            ("paused", SinkState::Paused, 2),
+            ("following", SinkState::Running, 0),
+        ] {
+            let sinks = [SinkView::from(Sink {
+                name: "olap".to_owned(),
+                state: sink_state.into(),
+                ..Sink::default()
+            })];
+            let replicas = [ReplicaView::from(Replica {
+                definition: Some(ReplicaDefinition {
+                    name: "copy".to_owned(),
+                    ..ReplicaDefinition::default()
+                }),
+                state: replica_state.to_owned(),
+                ..Replica::default()
+            })];
+            let (cluster, sources) = (cluster(&["alive"]), sources(&[]));
+            let view = HealthView::new(
+                &cluster,
+                &sources,
+                Ok(&consumers),
+                Ok(&sinks),
+                Ok(&replicas),
+            );
+            assert_eq!(view.problems.len(), count, "{view:?}");
+            assert!(view.problems.iter().all(|it| it.contains("PGC-L06")));
         }
     }
 

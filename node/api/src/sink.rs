@@ -190,7 +190,7 @@ impl SinkView {
         let check = Check::named(severity, format!("sink {name} is {}", self.state_name()));
         Some(match self.error.clone() {
             _ if self.state == SinkState::Paused => Check {
-                text: "its changes wait in the change log".to_owned(),
+                text: "its changes wait in the change log until retention removes them".to_owned(),
                 ..check.next(format!("pgcapture sink resume {name}"))
             },
             Some(DiagnosticView { code, text, next }) => Check {

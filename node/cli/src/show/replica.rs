@@ -99,7 +99,11 @@ impl View for ReplicaView {
                 }
                 (state, _) => state.to_owned(),
             },
-            span(self.lag_seconds),
+            // A paused replica does not measure its lag.
+            match self.state.as_str() {
+                "paused" => "-".to_owned(),
+                _ => span(self.lag_seconds),
+            },
             match self.follower {
                 Some(_) => "-".to_owned(),
                 None => format!("{}/{}", self.running_ranges, self.max_ranges),
