@@ -95,7 +95,8 @@ impl Routes {
     }
 
     /// Returns the registry of this node's own change logs.
-    pub(crate) fn logs(&self) -> &Logs {
+    #[must_use]
+    pub fn logs(&self) -> &Logs {
         &self.context.logs
     }
 

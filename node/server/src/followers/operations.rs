@@ -185,6 +185,7 @@ impl Followers {
         let password = follower.password.as_ref();
         self.secrets.forget_replica(&follower.name, password)?;
         tracing::info!(replica = follower.name, "removed a logical replica");
+        Box::pin(self.leave_topic(follower)).await;
         let clean = Box::pin(async {
             let mut database = Database::connect(&config?).await?;
             database.remove_replica(&follower.log_id()).await?;
@@ -204,6 +205,23 @@ impl Followers {
             &codes::upgrade::LEFT_OVER,
             &text,
         )))
+    }
+
+    /// Removes the replica's subscription from a Pulsar topic. The change log's periodic update would come too late if the
+    /// source is removed next.
+    async fn leave_topic(&self, follower: &Follower) {
+        let state = self.state();
+        let (Ok(source), Some(topic)) = (
+            state.source(&follower.source),
+            state.log_backend(&follower.source).topic(),
+        ) else {
+            return;
+        };
+        let consumer = follower.subscription(&source.stream).consumer;
+        self.routes
+            .logs()
+            .remove_subscription(topic, &consumer)
+            .await;
     }
 }
 

@@ -233,9 +233,14 @@ impl Sources {
             }
         }
         if let Some(cursor) = transfer::stranded_cursor(&*whole, &*target, &cursors()).await? {
+            let mut consumers = self.low_watermarks.cursors(&source.stream).into_iter();
+            let found = consumers.find(|(_, it)| it.low_watermark == cursor);
+            let consumer = found.map_or("a consumer".to_owned(), |(name, _)| {
+                format!("consumer {name}")
+            });
             return Err(not_moved(format!(
-                "the new location does not retain the changes that a consumer at {cursor} still needs: let \
-                 the consumer catch up, raise log.retention, or choose an empty topic"
+                "the new location does not retain the changes that {consumer} still needs after {cursor}: let \
+                 the consumer catch up, or choose an empty topic; for the embedded change log, raise log.retention"
             )));
         }
         let stopped = self.running.lock(&source.name).await;
