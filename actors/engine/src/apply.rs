@@ -51,6 +51,7 @@ pub mod database_name;
 pub mod grants;
 pub mod owner_clauses;
 pub mod partial_schema;
+pub mod pool_route;
 pub mod renames;
 pub mod role_clause;
 pub mod stand_in_schedule;

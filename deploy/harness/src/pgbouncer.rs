@@ -69,14 +69,31 @@ impl PgBouncer {
 
     /// Points the configuration file at `server`. PgBouncer does not reload the file automatically.
     pub fn configure(&self, server: &Server) -> Result<()> {
-        let (target, port) = (server.port(), self.port.number());
+        let port = server.port();
+        self.configure_as(&format!("host=127.0.0.1 port={port} dbname=postgres"))
+    }
+
+    /// Like [`Self::configure`], with the pool's connection string.
+    pub fn configure_as(&self, target: &str) -> Result<()> {
+        let port = self.port.number();
         let text = format!(
-            "[databases]\n{POOL} = host=127.0.0.1 port={target} dbname=postgres\n\
+            "[databases]\n{POOL} = {target}\n\
              [pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n\
              auth_type = trust\nauth_file = users\nadmin_users = {USER}\npool_mode = transaction\n{}\n",
             self.settings
         );
         Ok(fs::write(self.folder.path().join("pgbouncer.ini"), text)?)
+    }
+
+    pub async fn is_paused(&self) -> Result<bool> {
+        let console = Session::connect_with_retry(&url(self.port.number(), "pgbouncer")).await?;
+        // The last two columns are `paused` and `disabled`.
+        let pools = console.sql("SHOW DATABASES").await?;
+        let pool = pools
+            .iter()
+            .find(|row| row.first().is_some_and(|it| it.as_deref() == Some(POOL)));
+        let paused = pool.and_then(|row| row.iter().nth_back(1));
+        Ok(paused.context("PgBouncer has no pool")?.as_deref() == Some("1"))
     }
 
     /// Returns the pool's URL, for both applications and administrators.

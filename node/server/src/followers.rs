@@ -5,6 +5,7 @@
 //! job. `worker` runs one replica: first the initial copy, then the changes.
 
 mod catalog;
+mod fence_watch;
 mod hosted;
 mod meters;
 mod operations;

@@ -14,6 +14,8 @@ mod hosted;
 mod journal;
 mod opening;
 mod operations;
+mod outdated;
+mod pool;
 mod schemas;
 mod start;
 mod trial;

@@ -5,6 +5,7 @@ mod catalogs;
 mod complete;
 mod contents;
 mod extension_tables;
+mod fence;
 mod managed;
 mod same_effect;
 mod settings;

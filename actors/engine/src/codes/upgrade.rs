@@ -19,6 +19,7 @@ pub const ALL: &[&ErrorCode] = &[
     &SCHEMA_DIFFERS,
     &NOT_COPIED,
     &TRIAL_INCOMPLETE,
+    &NOT_FENCED,
 ];
 
 pub const UNKNOWN: ErrorCode = ErrorCode {
@@ -174,4 +175,14 @@ pub const TRIAL_INCOMPLETE: ErrorCode = ErrorCode {
            --timeout. A lock, a concurrent migration or a lack of resources can also end it. upgrade start may \
            then fail on an object that was not tried.",
     next: "remove the reported cause or pass a longer --timeout, then run the command again",
+};
+
+pub const NOT_FENCED: ErrorCode = ErrorCode {
+    code: "PGC-U17",
+    title: "the read-only database of an upgrade accepts writes",
+    text: "Its fence was removed, or a subscription or a role's setting bypasses the fence. Writes to that database never \
+           reach the source, and a repair deletes them. Replication continues meanwhile.",
+    next: "remove the cause that the message names, and save any rows that `pgcapture replica verify NAME` finds only in that \
+           database. To restore a removed fence, terminate that database's sessions after this statement: \
+           ALTER DATABASE NAME SET default_transaction_read_only = on;",
 };

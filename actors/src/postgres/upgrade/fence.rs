@@ -29,6 +29,18 @@ const MAY_TERMINATE: &str = "(current_setting('is_superuser') = 'on' OR usesysid
 pub(super) const FENCED: &str = "SELECT FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase \
      WHERE datname = current_database() AND setrole = 0 AND 'default_transaction_read_only=on' = ANY (setconfig)";
 
+/// Lists the writers that the fence would not stop. A superuser's setting counts only if our role is a superuser too,
+/// and so can reset it.
+pub(super) const BYPASSES: &str = "SELECT format('subscription %I is enabled', subname) AS name FROM pg_subscription \
+     JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database() AND subenabled \
+     UNION SELECT format('role %I would ignore the fence until you run ALTER ROLE %1$I%s RESET default_transaction_read_only', \
+      rolname, ' IN DATABASE ' || quote_ident(datname)) \
+     FROM pg_db_role_setting JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase, \
+      unnest(setconfig) setting \
+     WHERE setting ~* '^default_transaction_read_only=(of|f|n|0)' AND (setdatabase = 0 OR datname = current_database()) \
+     AND rolcanlogin AND rolname <> session_user AND (NOT rolsuper OR current_setting('is_superuser')::boolean) \
+     AND has_database_privilege(r.oid, current_database(), 'CONNECT')";
+
 /// The application's sessions. Walsenders are recognized by their slot, because the role may not be
 /// able to see a session's backend type.
 const SESSIONS: &str = "FROM pg_stat_activity WHERE datname = current_database() AND usesysid IS NOT NULL \
@@ -116,6 +128,11 @@ impl Database {
 
     pub async fn is_fenced(&mut self) -> Result<bool, PgError> {
         self.exists(FENCED, &[]).await
+    }
+
+    /// Describes each subscription and role setting whose writes the fence would not stop.
+    pub async fn fence_bypasses(&mut self) -> Result<Vec<String>, PgError> {
+        self.column(BYPASSES, &[]).await
     }
 
     /// Makes the database read-only. On return, no application transaction can commit a change.

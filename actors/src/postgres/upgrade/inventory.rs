@@ -4,7 +4,7 @@ use pgcapture_engine::apply::upgrade::{Inventory, Topic};
 
 use super::{
     database::{Database, NAME, RELATIONS},
-    fence::FENCED,
+    fence::{BYPASSES, FENCED},
     privileges::missing_privileges,
 };
 use crate::postgres::{
@@ -16,21 +16,11 @@ use crate::postgres::{
 /// The parameter that names the publication in the inventory queries.
 const PUBLICATION: &str = "$1::name";
 
-/// Lists the reasons why the fence would not stop writes. A superuser's setting counts only if our role is a
-/// superuser too, and so can reset it.
-const UNFENCEABLE: &str = "SELECT format('role %I does not own the database', current_user) AS name FROM pg_database \
+/// Lists the privileges that our role lacks to fence the database.
+const FENCE_PRIVILEGES: &str = "SELECT format('role %I does not own the database', current_user) AS name FROM pg_database \
      WHERE datname = current_database() AND NOT pg_has_role(datdba, 'USAGE') \
      UNION SELECT format('role %I is not in pg_signal_backend', current_user) \
-     WHERE NOT pg_has_role('pg_signal_backend', 'USAGE') \
-     UNION SELECT format('subscription %I is enabled', subname) FROM pg_subscription \
-     JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database() AND subenabled \
-     UNION SELECT format('role %I would ignore the fence until you run ALTER ROLE %1$I%s RESET default_transaction_read_only', \
-      rolname, ' IN DATABASE ' || quote_ident(datname)) \
-     FROM pg_db_role_setting JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase, \
-      unnest(setconfig) setting \
-     WHERE setting ~* '^default_transaction_read_only=(of|f|n|0)' AND (setdatabase = 0 OR datname = current_database()) \
-     AND rolcanlogin AND rolname <> session_user AND (NOT rolsuper OR current_setting('is_superuser')::boolean) \
-     AND has_database_privilege(r.oid, current_database(), 'CONNECT')";
+     WHERE NOT pg_has_role('pg_signal_backend', 'USAGE')";
 
 const OFFERED: &str = "SELECT 'type ' || typname AS name FROM pg_type WHERE typnamespace = 'pg_catalog'::regnamespace \
      UNION SELECT 'collation ' || collname FROM pg_collation WHERE collnamespace = 'pg_catalog'::regnamespace \
@@ -204,7 +194,10 @@ fn inventory_queries() -> Vec<(Topic, String)> {
         (Topic::UnloggedPartitions, unlogged_partitions),
         (Topic::Sequences, relations("relkind = 'S'")),
         (Topic::OtherSlots, slots),
-        (Topic::Unfenceable, UNFENCEABLE.to_owned()),
+        (
+            Topic::Unfenceable,
+            format!("{FENCE_PRIVILEGES} UNION {BYPASSES}"),
+        ),
         (Topic::OidColumns, numbers),
         (Topic::Recomputed, recomputed),
         (Topic::CatalogChanges, CATALOG_CHANGES.to_owned()),

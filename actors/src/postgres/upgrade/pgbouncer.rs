@@ -2,7 +2,10 @@
 
 use pgcapture_engine::codes::upgrade as codes;
 
-use crate::postgres::{Config, Connection, PgError, Replication, quote_ident};
+use crate::{
+    causes::with_causes,
+    postgres::{Config, Connection, PgError, Replication, quote_ident},
+};
 
 /// An admin console session for one pool. The console supports only simple queries.
 #[derive(Debug)]
@@ -34,7 +37,10 @@ impl PgBouncer {
                 return Ok(format!("{host}:{port}/{}", column("database")?));
             }
         }
-        let what = format!("PgBouncer has no database \"{}\"", self.pool);
+        let what = format!(
+            "PgBouncer has no database \"{}\"; a wildcard pool exists only while it has clients",
+            self.pool
+        );
         Err(PgError::check(&codes::POOLER, what))
     }
 
@@ -44,15 +50,9 @@ impl PgBouncer {
             .await
     }
 
-    /// Reloads PgBouncer's configuration, and fails if the pool's target is still `before`.
-    pub async fn redirect(&mut self, before: &str) -> Result<(), PgError> {
-        self.run("RELOAD").await?;
-        if self.target().await? != before {
-            return Ok(());
-        }
-        let what =
-            format!("PgBouncer has reloaded its configuration file, but still points to {before}");
-        Err(PgError::check(&codes::POOLER, what))
+    /// Reloads the configuration file, for all pools.
+    pub async fn reload(&mut self) -> Result<(), PgError> {
+        self.run("RELOAD").await
     }
 
     /// Resumes the pool if it is paused.
@@ -71,10 +71,18 @@ impl PgBouncer {
     }
 }
 
-/// Reclassifies a server error, because the advice for PostgreSQL errors would mislead here.
+/// Reclassifies an error, because the advice for PostgreSQL errors would mislead here.
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "map_err passes the error by value"
+)]
 fn pooler_error(error: PgError) -> PgError {
-    match error.server_error() {
-        Some(output) => PgError::check(&codes::POOLER, format!("PgBouncer: {}", output.message)),
-        None => error,
-    }
+    let what = match error.server_error() {
+        Some(output) => format!("PgBouncer: {}", output.message),
+        None => format!(
+            "the connection to PgBouncer failed: {}",
+            with_causes(&error)
+        ),
+    };
+    PgError::check(&codes::POOLER, what)
 }

@@ -35,6 +35,7 @@ use tokio::{
 };
 
 use super::{
+    fence_watch::watch_fence,
     spec::{patterns, scope},
     status::{FollowerState, FollowerStatus},
     upstream::FollowedSource,
@@ -52,7 +53,7 @@ const LOG_START_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Errors in the change log itself, at which a resumed replica would halt again.
-const LOST_CHANGES: [&ErrorCode; 2] = [&apply::GAP, &apply::BROKEN_LOG];
+const LOST_CHANGES: [&ErrorCode; 3] = [&apply::GAP, &apply::BROKEN_LOG, &codes::log::REMOVED];
 /// Errors that a new copy of the table resolves.
 const ROW_CONFLICTS: [&ErrorCode; 2] = [&apply::ROW_MISSING, &apply::ROW_EXISTS];
 /// Errors that a new copy of the table would hit as well.
@@ -269,6 +270,10 @@ impl Worker {
             self.upstream()?
                 .sync_sequences(name.clone(), self.target()?, self.status.subscribe());
         let _sequences = spawn(TaskKind::Followers, name, sequences);
+        let (fence_tx, fence_problem) = watch::channel(None);
+        let consensus = Arc::clone(&self.consensus);
+        let fence = watch_fence(consensus, self.follower.clone(), self.target()?, fence_tx);
+        let _fence = spawn(TaskKind::Followers, name, fence);
         let mut applier = Applier::start(options);
         let mut status = applier.status();
         let mut tracker = StatusTracker::new(&self.follower);
@@ -281,7 +286,8 @@ impl Worker {
                 // next poll.
                 _ = status.wait_for(|status| status.state != state), if !has_halted => None,
             };
-            let now = status.borrow().clone();
+            let mut now = status.borrow().clone();
+            now.diagnostic = now.diagnostic.or_else(|| fence_problem.borrow().clone());
             state = now.state;
             let tail = *self.log.tail().borrow();
             tracker.is_of_upgrade = self.is_of_upgrade();
@@ -408,7 +414,12 @@ impl StatusTracker {
                      database: pgcapture replica add {name} --source {source} --follow --url URL"
                 ),
             };
-            let next = format!("{}. {commands}", diagnostic.next);
+            // The advice for a removed position is meant for consumers.
+            let advice = match diagnostic.code == codes::log::REMOVED.code {
+                true => apply::GAP.next,
+                false => &diagnostic.next,
+            };
+            let next = format!("{advice}. {commands}");
             return Diagnostic { next, ..diagnostic };
         }
         let skip = format!("replica skip {name}");

@@ -339,6 +339,10 @@ impl Admin for AdminService {
             return forwarded.await;
         }
         let (sources, request) = (Arc::clone(&self.sources), request.into_inner());
+        if request.accept_gap {
+            let upgrades = &self.upgrades;
+            upgrades.check_no_unknown_switchover(&request.name).await?;
+        }
         let resumed = run_operation(&self.operations, async move {
             let source = sources.set_paused(&request.name, false).await?;
             if request.accept_gap {

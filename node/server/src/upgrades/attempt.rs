@@ -16,12 +16,12 @@ use pgcapture_actors::{
 };
 use pgcapture_config::{check::CheckSeverity, units::human_duration};
 use pgcapture_engine::{
-    apply::verify::VerifyOptions,
+    apply::{pool_route::Redirect, upgrade::listed, verify::VerifyOptions},
     checkpoint::Checkpoint,
     cluster::{OperatorMessage, RoleSwap, SwitchoverKind, SwitchoverStep},
     codes::{
         self,
-        upgrade::{ABORTED, TOO_SLOW, WRONG_STATE},
+        upgrade::{ABORTED, CANNOT_FENCE, TOO_SLOW, WRONG_STATE},
     },
     lsn::Lsn,
     tables::coverage::TableSpec,
@@ -78,13 +78,16 @@ impl Run {
         let schemas = Box::pin(self.compare_live_schemas(&mut sides, options));
         journal.step("compare their schemas", schemas).await?;
         if options.verifies {
-            let verify = Box::pin(self.verify(&sides.pair));
+            let verify = Box::pin(self.verify(&mut sides));
             journal.step("compare their rows", verify).await?;
         }
         let prepare = Box::pin(self.prepare(&mut sides, &capture, options));
         let mut exchange = journal.step("prepare them", prepare).await?;
         let console = match &self.switchover.pooler {
-            Some(pooler) => Some(self.upgrades.console(&self.name, pooler).await?),
+            Some(pooler) => Some((
+                self.upgrades.console(&self.name, pooler).await?,
+                self.upgrades.planned_redirect(&sides.pair, pooler).await?,
+            )),
             None => None,
         };
         let catch_up = Box::pin(async {
@@ -195,7 +198,13 @@ impl Run {
         Err(migrating())
     }
 
-    async fn verify(&self, pair: &Pair) -> Result<(), SourceError> {
+    async fn verify(&self, sides: &mut Sides) -> Result<(), SourceError> {
+        let Sides { pair, to, .. } = sides;
+        // Nothing would find a write to the replica after the comparison.
+        to.install_fence_triggers().await?;
+        if !to.is_fenced().await? {
+            to.fence().await?;
+        }
         let followers = &self.upgrades.followers;
         let compared = followers.verify(&pair.replica.name, VerifyOptions::default());
         let compared = compared.await?;
@@ -319,10 +328,10 @@ impl Run {
         sides: &mut Sides,
         capture: &Capture,
         options: SwitchoverOptions,
-        mut console: Option<PgBouncer>,
+        mut console: Option<(PgBouncer, Redirect)>,
     ) -> Result<(Checkpoint, Lsn), SourceError> {
         let journal = &self.journal;
-        if let Some(console) = &mut console {
+        if let Some((console, _)) = &mut console {
             journal.step("pause PgBouncer", console.pause()).await?;
         }
         let fence = async {
@@ -344,6 +353,7 @@ impl Run {
         journal.step("check the schemas again", schemas).await?;
         let Sides { pair, from, to, .. } = sides;
         check_same_capture(from, &pair.source.publication, capture).await?;
+        check_no_bypass(from).await?;
         let sequences = copy_sequences(from.connection(), to.connection());
         journal.step("set the sequences", sequences).await?;
         let reverse = async {
@@ -353,12 +363,21 @@ impl Run {
         let slot_lsn = journal.step("set up replication back", reverse).await?;
         // Do this last, because it cannot be undone.
         if self.switchover.kind != SwitchoverKind::Rehearsal
-            && let (Some(console), Some(pooler)) = (&mut console, &self.switchover.pooler)
+            && let Some((console, planned)) = &mut console
         {
-            let redirect = console.redirect(&pooler.led_to);
+            let redirect = Box::pin(self.redirect(console, planned, pair));
             journal.step("redirect PgBouncer", redirect).await?;
         }
         Ok((drained.checkpoint, slot_lsn))
+    }
+}
+
+/// The checks before the fence can be hours old, because the row comparison follows them.
+async fn check_no_bypass(source: &mut Database) -> Result<(), SourceError> {
+    let bypasses = source.fence_bypasses().await?;
+    match bypasses.is_empty() {
+        true => Ok(()),
+        false => Err(failure(&CANNOT_FENCE, listed(&bypasses))),
     }
 }
 

@@ -9,7 +9,7 @@ use pgcapture_actors::postgres::{Config, PgError, upgrade::Database};
 use pgcapture_engine::{
     apply::upgrade::listed,
     cluster::{OperatorMessage, Source, UpgradeCommand},
-    codes::upgrade::LEFT_OVER,
+    codes::upgrade::{LEFT_OVER, NOT_FENCED},
 };
 use tokio::time::timeout;
 
@@ -55,11 +55,26 @@ impl Upgrades {
             "remove the objects of the upgrade from both databases, and restore the replica identities that it changed"
                 .to_owned(),
         ];
+        self.check_no_unknown_switchover(&source.name).await?;
+        actions.extend(Box::pin(self.bypass_warning(pair)).await);
         if !dry_run {
             Box::pin(self.check_unlocked(pair)).await?;
             actions.extend(lines(&Box::pin(self.end(pair)).await?));
         }
         Ok(actions)
+    }
+
+    /// Without the fence triggers, these writers can change the other database again.
+    async fn bypass_warning(&self, pair: &Pair) -> Option<String> {
+        let bypasses = async {
+            let config = self.followers.connection_of(&pair.replica)?;
+            Ok::<_, SourceError>(Database::connect(&config).await?.fence_bypasses().await?)
+        };
+        // The cleanup itself reports a database that it cannot connect to.
+        let bypasses = timeout(LOCK_CHECK_TIMEOUT, bypasses).await.ok()?.ok()?;
+        let (code, url) = (NOT_FENCED.code, &pair.replica.url);
+        (!bypasses.is_empty())
+            .then(|| format!("{code} {url} will accept writes: {}", listed(&bypasses)))
     }
 
     /// Fails if a long transaction would interrupt the cleanup of the other database, which cannot be

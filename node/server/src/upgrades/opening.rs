@@ -7,13 +7,18 @@ use std::time::Duration;
 
 use pgcapture_actors::{clock, postgres::upgrade::Database};
 use pgcapture_engine::{
+    apply::pool_route::Route,
     backoff::Backoff,
     cluster::{OperatorMessage, Pooler, Switchover, SwitchoverStep},
     codes::upgrade as codes,
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Pair, Run, Upgrades, failure, remark};
+use super::{
+    Pair, Run, Upgrades, failure,
+    pool::{REPAIR, locate_pool},
+    remark,
+};
 use crate::{jobs::retry, sources::SourceError};
 
 /// The maximum is short, because the application is waiting.
@@ -46,7 +51,7 @@ impl Run {
             self.retry_forever(|| self.journal.step("let writers in", unfence()))
                 .await;
             if let Some(pooler) = &decided.pooler {
-                warnings.extend(Box::pin(self.resume(pooler, decided.has_moved())).await);
+                warnings.extend(Box::pin(self.resume(&pair, pooler, decided.has_moved())).await);
             }
         }
         let opened_at = clock::now();
@@ -99,24 +104,44 @@ impl Run {
         Ok(())
     }
 
-    /// Resumes PgBouncer. Returns a warning if it routes to the wrong database or may still be
-    /// paused.
-    async fn resume(&self, pooler: &Pooler, has_moved: bool) -> Option<OperatorMessage> {
+    /// Resumes PgBouncer, unless the pool would send writes to a database outside the upgrade. Returns a warning if it
+    /// routes to the wrong database or may still be paused.
+    async fn resume(
+        &self,
+        pair: &Pair,
+        pooler: &Pooler,
+        has_moved: bool,
+    ) -> Option<OperatorMessage> {
         let resume = || async {
             let mut console = self.upgrades.console(&self.name, pooler).await?;
+            let target = console.target().await?;
+            let is_right = match has_moved {
+                true => target != pooler.led_to,
+                false if target == pooler.led_to => true,
+                false => {
+                    let planned = self.upgrades.planned_redirect(pair, pooler).await?;
+                    match planned.route(&locate_pool(&target).await) {
+                        Route::Elsewhere => {
+                            return Ok(Some(format!(
+                                "the pool stays paused, because PgBouncer points to {target}"
+                            )));
+                        }
+                        Route::Unchanged => true,
+                        Route::Expected | Route::Unconfirmed => false,
+                    }
+                }
+            };
             console.resume().await?;
-            Ok(console.target().await?)
+            Ok((!is_right)
+                .then(|| format!("PgBouncer points to {target}, which is not the source")))
         };
         let resumed = self.retry_forever(|| self.journal.step("resume PgBouncer", resume()));
         let text = match timeout(CLEANUP_TIMEOUT, resumed).await {
-            Ok(leads_to) if has_moved == (leads_to != pooler.led_to) => return None,
-            Ok(leads_to) => format!("PgBouncer points to {leads_to}, which is not the source"),
+            Ok(problem) => problem?,
             Err(_) => format!("{} may still be paused and holding queries", pooler.url),
         };
         Some(OperatorMessage {
-            next: "set the source's address in pgbouncer.ini, then run RELOAD and RESUME in the PgBouncer \
-                   console"
-                .to_owned(),
+            next: REPAIR.to_owned(),
             ..OperatorMessage::new(&codes::POOLER, &text)
         })
     }

@@ -1,0 +1,131 @@
+//! Writes and settings that would put rows into the wrong database of an upgrade.
+
+use std::process::Command;
+
+use pgcapture_harness::{PgBouncer, Result, Session};
+
+use super::{LONG_DOWNTIME, TICKET, assert_fenced, upgraded};
+
+const OVERRIDE: &str =
+    "CREATE ROLE app LOGIN; ALTER ROLE app SET default_transaction_read_only = off";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lifted_or_overridden_fence_is_unhealthy() -> Result<()> {
+    let (harness, _new) = upgraded().await?;
+    let (node, old) = (&harness.node, &harness.server);
+    node.run(&format!("upgrade cutover shop {LONG_DOWNTIME}"))
+        .await?;
+    let reports = |words: &'static str| {
+        node.until("replica show shop-upgrade", move |it| {
+            it.to_string().contains(words)
+        })
+    };
+    old.sql("BEGIN READ WRITE; ALTER DATABASE postgres RESET ALL; COMMIT")
+        .await?;
+    reports("was removed").await?;
+    node.run("cluster health # 3: PGC-U17 … must be read-only")
+        .await?;
+
+    old.sql(OVERRIDE).await?;
+    old.sql("ALTER DATABASE postgres SET default_transaction_read_only = on")
+        .await?;
+    reports("role app would ignore the fence").await?;
+    node.run("upgrade finish shop --dry-run # PGC-U17 … role app would ignore the fence")
+        .await?;
+    old.sql("BEGIN READ WRITE; DROP ROLE app; COMMIT").await?;
+    reports("following").await?;
+    node.run("cluster health").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn both_fences_hold_from_the_comparison_to_the_commit() -> Result<()> {
+    let (harness, new) = upgraded().await?;
+    let (node, old) = (&harness.node, &harness.server);
+    // A snapshot of the source waits for this transaction.
+    let holder = super::block_switchover(old).await?;
+    let cutover = node.start(&format!("upgrade cutover shop {LONG_DOWNTIME}"))?;
+    let waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'transactionid'";
+    old.until(waits, "1").await?;
+    assert_fenced(&new).await;
+    old.sql(OVERRIDE).await?;
+    drop(holder);
+    cutover
+        .until_output("role app would ignore the fence")
+        .await?;
+    node.run("upgrade status shop --until done # aborted … PGC-U06")
+        .await?;
+    assert_eq!(old.value(TICKET).await?, "1");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pool_that_leads_to_a_third_database_aborts_the_cutover_and_stays_paused() -> Result<()> {
+    let (harness, new) = upgraded().await?;
+    let pooler = PgBouncer::start(&harness.server).await?;
+    let cutover = format!(
+        "upgrade cutover shop --no-verify {LONG_DOWNTIME} --pgbouncer {}",
+        pooler.url()
+    );
+    pooler.configure_as(&format!(
+        "host=localhost port={} dbname=postgres",
+        harness.server.port()
+    ))?;
+    harness
+        .node
+        .run(&format!(
+            "{cutover} # 1: PGC-U09 … still points to localhost"
+        ))
+        .await?;
+    assert_eq!(
+        Session::connect_with_retry(&pooler.url())
+            .await?
+            .value(TICKET)
+            .await?,
+        "1"
+    );
+
+    pooler.configure_as(&format!(
+        "host=127.0.0.1 port={} dbname=template1",
+        new.port()
+    ))?;
+    harness
+        .node
+        .run(&format!("{cutover} # 1: PGC-U09 … template1 instead of"))
+        .await?;
+    harness
+        .node
+        .run("upgrade status shop # aborted … stays paused")
+        .await?;
+    assert!(pooler.is_paused().await?);
+    assert_eq!(harness.server.value(TICKET).await?, "2");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_data_directory_from_before_the_cutover_cannot_discard_the_new_database() -> Result<()> {
+    let (mut harness, new) = upgraded().await?;
+    let node = &mut harness.node;
+    let (data, copy) = (node.data(), node.data().with_extension("copy"));
+    node.stop().await?;
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .args([&data, &copy])
+            .status()?
+            .success()
+    );
+    node.start_again().await?;
+    node.run(&format!(
+        "upgrade status shop --until healthy\nupgrade cutover shop --no-verify {LONG_DOWNTIME}"
+    ))
+    .await?;
+    node.stop().await?;
+    std::fs::remove_dir_all(&data)?;
+    std::fs::rename(&copy, &data)?;
+    node.start_again().await?;
+    let refused = "source resume shop --accept-gap # 7: PGC-U02 … older than the last switchover
+                   upgrade finish shop --yes # 7: PGC-U02 … cluster backup";
+    node.run(refused).await?;
+    assert_eq!(new.value(super::SLOTS).await?, "1");
+    Ok(())
+}
