@@ -62,7 +62,7 @@ impl Connector for Kafka {
         worker::check(Arc::clone(&self.0), tables.to_vec()).await
     }
 
-    async fn open(&self, _: Arc<dyn Repairs>) -> Result<Opened, SinkError> {
-        worker::open(Arc::clone(&self.0)).await
+    async fn open(&self, repairs: Arc<dyn Repairs>) -> Result<Opened, SinkError> {
+        worker::open(Arc::clone(&self.0), repairs).await
     }
 }

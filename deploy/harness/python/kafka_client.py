@@ -103,6 +103,15 @@ def create(broker: str, topic: str, partitions: int, settings: dict[str, str]) -
     await_setting(admin, topic, "cleanup.policy", settings["cleanup.policy"])
 
 
+def delete(broker: str, topic: str) -> None:
+    admin = AdminClient({"bootstrap.servers": broker})
+    admin.delete_topics([topic])[topic].result()
+    deadline = time.monotonic() + TIMEOUT_S
+    while topic in admin.list_topics(timeout=TIMEOUT_S).topics:
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"the broker still has {topic}")
+
+
 def configure(broker: str, topic: str, name: str, value: str) -> None:
     admin = AdminClient({"bootstrap.servers": broker})
     entry = ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET)
@@ -160,6 +169,7 @@ COMMANDS: list[Callable[..., object]] = [
     topics,
     read,
     create,
+    delete,
     configure,
     produce,
     allow,

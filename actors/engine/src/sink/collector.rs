@@ -663,6 +663,8 @@ impl Collector {
             "an enum label was renamed"
         } else if schema.converts_rows {
             "a statement converted the values of a column"
+        } else if !follows && self.tables.has_lost_type(schema) {
+            "values are written in binary format, because the source no longer has their type"
         } else if schema.lost_partition {
             // Old partitions are often removed from the source while the target should keep them.
             return Some(Request {

@@ -58,6 +58,15 @@ const OPENED: &str = "opened";
 const MISSING: &str = "missing";
 const MASK_KEY: &str = "mask-key";
 
+/// The position of a target that has dump rows but no change yet. Without one, the loss of these rows would go unnoticed.
+pub const ONLY_DUMP_ROWS: Checkpoint = Checkpoint::new(Lsn::ZERO, 0);
+
+/// Returns the last change of a target with the position `stored`.
+#[must_use]
+pub fn last_change(stored: Option<Checkpoint>) -> Option<Checkpoint> {
+    stored.filter(|it| *it != ONLY_DUMP_ROWS)
+}
+
 /// A need to dump tables again. Stored as JSON, so fields may only be added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {

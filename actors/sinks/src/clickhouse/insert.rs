@@ -125,7 +125,13 @@ impl Inserter<'_> {
                     .await
             }
         };
-        result.map_err(|error| SinkError::new(error.code, format!("cannot write {name}: {error}")))
+        result.map_err(|error| {
+            let storage = sql::storage(self.database, &binding.layout);
+            SinkError::new(
+                error.code,
+                format!("cannot write {name} to {storage}: {error}"),
+            )
+        })
     }
 
     /// Inserts rows with unchanged values in steps of bounded size. Each step reads the rows of

@@ -58,6 +58,11 @@ impl Routes {
         }
     }
 
+    /// Returns whether a committed batch has written this table to the topic.
+    pub(super) fn has_written(&self, topic: &str, table: &TableName) -> bool {
+        self.owners.get(topic) == Some(table) && !self.unsaved.iter().any(|it| it.0 == topic)
+    }
+
     /// Reserves a topic for a table. Deleting a topic ends its reservation.
     pub(super) fn claim(
         &mut self,

@@ -1,11 +1,12 @@
 //! An open Kafka target, which writes each batch in one transaction. All calls block.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 use pgcapture_engine::{
     checkpoint::Checkpoint,
     codes::sink,
     dump::TableName,
+    lsn::Lsn,
     sink::{
         error::SinkError,
         event::{Batch, Body, Event, Operation},
@@ -86,6 +87,32 @@ impl Session {
     pub(super) fn idle(&mut self) {
         self.cluster = None;
         self.producer.poll();
+    }
+
+    /// Returns the batch's tables whose topic was deleted, each with the position of its first row. Call it before
+    /// [`Self::write`], which creates the topics again.
+    pub(super) fn deleted_topics(
+        &mut self,
+        batch: &Batch,
+    ) -> Result<Vec<(TableName, Lsn)>, SinkError> {
+        let (mut deleted, mut seen, mut previous) = (Vec::new(), HashSet::new(), None);
+        for event in &batch.events {
+            let Body::Row(row) = &event.body else {
+                continue;
+            };
+            let table = &row.table.name;
+            if previous.replace(Arc::as_ptr(&row.table)) == Some(Arc::as_ptr(&row.table))
+                || self.routes.get(Some(table)).is_some()
+                || !seen.insert(table)
+            {
+                continue;
+            }
+            let topic = self.config.prefix.table_topic(table);
+            if self.routes.has_written(&topic, table) && self.cluster()?.find(&topic)?.is_none() {
+                deleted.push((table.clone(), event.version.lsn));
+            }
+        }
+        Ok(deleted)
     }
 
     /// After [`WriteError::Failed`] the session must be dropped.

@@ -15,20 +15,34 @@ use std::{
 use async_trait::async_trait;
 use pgcapture_engine::{
     codes::sink,
+    dump::TableName,
+    lsn::Lsn,
     sink::{error::SinkError, event::Batch, table::Table},
 };
 use tokio::sync::oneshot;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{check, config::Config, session::Session};
-use crate::sink::{Opened, Sink, WriteError};
+use crate::sink::{Opened, Repairs, Sink, WriteError};
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
-type Request = (Arc<Batch>, oneshot::Sender<Result<(), WriteError>>);
+struct Request {
+    batch: Arc<Batch>,
+    /// Whether resyncs are stored for the batch's deleted topics, so that these may be created again.
+    has_resyncs: bool,
+    caller: oneshot::Sender<Result<Outcome, WriteError>>,
+}
+
+enum Outcome {
+    Written,
+    /// Nothing was written. See [`Session::deleted_topics`].
+    DeletedTopics(Vec<(TableName, Lsn)>),
+}
 
 struct Worker {
     requests: SyncSender<Request>,
+    repairs: Arc<dyn Repairs>,
     _stop: DropGuard,
 }
 
@@ -63,7 +77,10 @@ pub(super) async fn check(
     result.await.map_err(|_| closed())?
 }
 
-pub(super) async fn open(config: Arc<Config>) -> Result<Opened, SinkError> {
+pub(super) async fn open(
+    config: Arc<Config>,
+    repairs: Arc<dyn Repairs>,
+) -> Result<Opened, SinkError> {
     let (caller, result) = oneshot::channel();
     let (requests, queue) = mpsc::sync_channel(1);
     let stop = spawn(move |stop| match Session::open(config, stop) {
@@ -77,17 +94,32 @@ pub(super) async fn open(config: Arc<Config>) -> Result<Opened, SinkError> {
         position: result.await.map_err(|_| closed())??,
         sink: Box::new(Worker {
             requests,
+            repairs,
             _stop: stop,
         }),
         stores_position: true,
     })
 }
 
+fn write(session: &mut Session, batch: &Batch, has_resyncs: bool) -> Result<Outcome, WriteError> {
+    if !has_resyncs {
+        let deleted = session.deleted_topics(batch)?;
+        if !deleted.is_empty() {
+            return Ok(Outcome::DeletedTopics(deleted));
+        }
+    }
+    session.write(batch).map(|()| Outcome::Written)
+}
+
 fn serve(mut session: Session, queue: Receiver<Request>) {
     loop {
         match queue.recv_timeout(IDLE_INTERVAL) {
-            Ok((batch, caller)) => {
-                let result = session.write(&batch);
+            Ok(Request {
+                batch,
+                has_resyncs,
+                caller,
+            }) => {
+                let result = write(&mut session, &batch, has_resyncs);
                 let has_failed = matches!(result, Err(WriteError::Failed(_)));
                 respond(caller, result);
                 if has_failed {
@@ -103,9 +135,24 @@ fn serve(mut session: Session, queue: Receiver<Request>) {
 #[async_trait]
 impl Sink for Worker {
     async fn write(&mut self, batch: &Arc<Batch>) -> Result<(), WriteError> {
-        let (caller, result) = oneshot::channel();
-        let sent = self.requests.try_send((Arc::clone(batch), caller));
-        sent.map_err(|_| closed())?;
-        result.await.map_err(|_| closed())?
+        let mut has_resyncs = false;
+        loop {
+            let (batch, (caller, result)) = (Arc::clone(batch), oneshot::channel());
+            let sent = self.requests.try_send(Request {
+                batch,
+                has_resyncs,
+                caller,
+            });
+            sent.map_err(|_| closed())?;
+            let Outcome::DeletedTopics(tables) = result.await.map_err(|_| closed())?? else {
+                return Ok(());
+            };
+            for (table, after) in tables {
+                self.repairs
+                    .request(&table, "its topic was deleted", after)
+                    .await?;
+            }
+            has_resyncs = true;
+        }
     }
 }

@@ -16,7 +16,7 @@ use pgcapture_engine::{
         collector::Work,
         error::SinkError,
         event::{Batch, Body, DeadLetter},
-        progress::{Progress, Request},
+        progress::{ONLY_DUMP_ROWS, Progress, Request, last_change},
         table::Table,
     },
 };
@@ -92,6 +92,20 @@ impl Repairs for Requests {
     }
 }
 
+/// For the destination of dead letters, which no dump could repair.
+struct NoRepairs;
+
+#[async_trait]
+impl Repairs for NoRepairs {
+    async fn request(&self, _: &TableName, _: &str, _: Lsn) -> Result<(), SinkError> {
+        Ok(())
+    }
+
+    fn is_pending(&self, _: &TableName, _: &str) -> bool {
+        false
+    }
+}
+
 pub(super) struct TargetWriter {
     definition: Definition,
     host: Arc<dyn Host>,
@@ -158,8 +172,9 @@ impl TargetWriter {
         }
         self.sink = Some(opened.sink);
         (self.stored, self.stores_position) = (opened.position, opened.stores_position);
-        self.status
-            .send_modify(|status| status.position = opened.position.or(status.position));
+        self.status.send_modify(|status| {
+            status.position = last_change(opened.position).or(status.position);
+        });
         Ok(opened.position)
     }
 
@@ -177,9 +192,7 @@ impl TargetWriter {
         else {
             return Ok(None);
         };
-        let mut opened = connector
-            .open(Arc::clone(&self.requests) as Arc<dyn Repairs>)
-            .await?;
+        let mut opened = connector.open(Arc::new(NoRepairs)).await?;
         opened.sink.limit_output(self.host.output_bytes_max());
         Ok(Some(opened.sink))
     }
@@ -245,6 +258,9 @@ impl TargetWriter {
         self.divert(&dead_letters, retry).await?;
         // A batch with the ends of a dump has no position of its own.
         batch.position = batch.position.max(self.stored);
+        if self.stores_position && !batch.events.is_empty() {
+            batch.position = batch.position.or(Some(ONLY_DUMP_ROWS));
+        }
         let position = batch.position;
         let mut batch = Arc::new(batch);
         // A new session would write the same dead letters again.
@@ -277,7 +293,8 @@ impl TargetWriter {
             batch = Arc::new(rest);
         }
         self.status.send_modify(|status| {
-            (status.position, status.oldest_unwritten) = (position.or(status.position), None);
+            status.position = last_change(position).or(status.position);
+            status.oldest_unwritten = None;
         });
         Ok(())
     }

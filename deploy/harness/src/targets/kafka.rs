@@ -226,6 +226,10 @@ impl Kafka {
         self.call("create", arguments).await.map(drop)
     }
 
+    pub async fn delete_topic(&self, topic: &str) -> Result<()> {
+        self.call("delete", json!({"topic": topic})).await.map(drop)
+    }
+
     pub async fn configure_topic(&self, topic: &str, name: &str, value: &str) -> Result<()> {
         let arguments = json!({"topic": topic, "name": name, "value": value});
         self.call("configure", arguments).await.map(drop)

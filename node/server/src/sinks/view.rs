@@ -12,7 +12,7 @@ use pgcapture_engine::{
         allow::{parse_destination, redacted},
         error::SinkError,
         former_rules::FormerRules,
-        progress::Progress,
+        progress::{Progress, last_change},
     },
 };
 use pgcapture_proto::admin::v1::{
@@ -55,7 +55,7 @@ pub(super) fn sink(stored: &StoredSink, state: &State, observed: Observed<'_>) -
         .oldest_unwritten
         .or(status.oldest_collected)
         .map(|oldest| observed.now.0.saturating_sub(oldest.0));
-    let position = status.position.or(progress.written);
+    let position = status.position.or(last_change(progress.written));
     Sink {
         name: stored.name.clone(),
         source: stored.source.name.clone(),

@@ -190,3 +190,18 @@ async fn tables_that_are_renamed_or_recreated_during_a_pause_are_resynced() -> R
     }
     until_settled(&it.node, "out").await.map(drop)
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_that_had_only_a_dump_is_loaded_again_after_it_was_emptied() -> Result<()> {
+    let it = SinkFixture::start(FILLED).await?;
+    it.node
+        .run(&format!("sink add lake --to $LAKE/lake {JSON} --dump"))
+        .await?;
+    let sink = until_settled(&it.node, "lake").await?;
+    assert_eq!(sink["position"], Value::Null, "{sink}");
+    for directory in ["lake/public", "lake/_pgcapture/manifests"] {
+        fs::remove_dir_all(it.path(directory))?;
+    }
+    it.server.sql("INSERT INTO t VALUES (401, 'new')").await?;
+    it.until_files("lake/public/t", COLUMNS, ROWS_OF_T).await
+}

@@ -34,6 +34,8 @@ pub(super) struct Tables {
     unknown_keys: BTreeSet<u32>,
     count: usize,
     layouts: BTreeMap<u32, TypeLayout>,
+    /// The types in `layouts` that neither the catalog nor a schema has described.
+    opaque: BTreeSet<u32>,
     types: Arc<Types>,
 }
 
@@ -79,12 +81,23 @@ impl Tables {
             .any(|column| is_unknown(column.type_oid))
     }
 
+    /// Returns whether a table that still exists had a column whose type nothing describes, as after a switchover to a
+    /// database with other OIDs. Such values cannot be converted to text.
+    pub(super) fn has_lost_type(&self, schema: &TableSchema) -> bool {
+        let mut undescribed = schema.columns.iter().filter(|it| it.base_type_oid == 0);
+        schema.oid != 0 && undescribed.any(|it| self.opaque.contains(&it.type_oid))
+    }
+
     /// Adds the layouts of the source's catalog. Layouts of dropped types are kept, because older
     /// rows can still have these types.
     pub(super) fn add_types(&mut self, layouts: Vec<TypeLayout>) {
         // Every table has a row type, so a workload of temporary tables would add up without a limit.
         if self.layouts.len() > layouts.len() + TABLES_MAX {
             self.layouts.clear();
+            self.opaque.clear();
+        }
+        for layout in &layouts {
+            self.opaque.remove(&layout.oid);
         }
         self.layouts
             .extend(layouts.into_iter().map(|it| (it.oid, it)));
@@ -111,6 +124,9 @@ impl Tables {
             let is_domain = base != 0 && base != declared && !column.array;
             let enumeration = (!column.enum_labels.is_empty()).then_some((base, "e"));
             let own = (declared, if is_domain { "d" } else { "b" });
+            if base == 0 && declared >= FIRST_USER_OID && !self.layouts.contains_key(&declared) {
+                self.opaque.insert(declared);
+            }
             for (oid, kind) in enumeration.into_iter().chain([own]) {
                 if oid >= FIRST_USER_OID {
                     self.layouts.entry(oid).or_insert_with(|| TypeLayout {

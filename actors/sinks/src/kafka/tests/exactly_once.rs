@@ -107,7 +107,8 @@ pub(super) async fn a_commit_does_not_wait_for_the_linger(kafka: &Kafka) {
     let mut config = Config::parse(target(kafka, "linger", &[])).unwrap();
     // A write that waited this long would time out.
     config.linger_ms = u32::try_from(TIMEOUT.as_millis() * 3 / 2).unwrap();
-    let mut opened = worker::open(config.into()).await.unwrap();
+    let repairs = std::sync::Arc::new(crate::testing::RecordedRepairs::default());
+    let mut opened = worker::open(config.into(), repairs).await.unwrap();
     opened.sink.write(&inserts(1..=3)).await.unwrap();
     assert_eq!(committed(kafka, "linger.public.orders", 3).await.len(), 3);
 }

@@ -13,7 +13,7 @@ use pgcapture_harness::targets::kafka::{Kafka, Record};
 use super::fixture::{
     assert_error, committed, connector, id, insert, inserts, open, operation, target,
 };
-use crate::testing::{batch, event, int8, key_change, name, orders, row, text};
+use crate::testing::{RecordedRepairs, batch, event, int8, key_change, name, orders, row, text};
 
 /// From `BuiltInPartitioner.partitionForKey` of Kafka 4.4, for `{"id":1}` and up, in 7 partitions.
 const JAVA_PARTITIONS: [i64; 16] = [3, 5, 4, 2, 2, 0, 0, 2, 4, 4, 1, 5, 5, 1, 2, 1];
@@ -138,6 +138,23 @@ pub(super) async fn two_tables_cannot_share_a_topic(kafka: &Kafka) {
     let mut opened = open(&target).await;
     let written = opened.sink.write(&rows(2, &tables[1])).await;
     assert_error(written, "PGC-K09", "clash.public.a_b");
+}
+
+pub(super) async fn a_deleted_topic_needs_a_resync(kafka: &Kafka) {
+    let (target, topic) = (target(kafka, "deleted", &[]), "deleted.public.orders");
+    let repairs = Arc::new(RecordedRepairs::default());
+    for (key, request_count) in [(1, 0), (2, 0), (3, 1)] {
+        if request_count == 1 {
+            kafka.delete_topic(topic).await.unwrap();
+        }
+        let mut opened = connector(&target)
+            .open(Arc::<RecordedRepairs>::clone(&repairs))
+            .await
+            .unwrap();
+        opened.sink.write(&inserts(key..=key)).await.unwrap();
+        assert_eq!(repairs.0.lock().unwrap().len(), request_count);
+    }
+    assert_eq!(id(&committed(kafka, topic, 1).await[0]), Some(3));
 }
 
 pub(super) async fn a_resync_deletes_the_keys_that_it_has_not_written(kafka: &Kafka) {

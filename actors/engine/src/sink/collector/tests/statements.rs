@@ -127,3 +127,21 @@ fn a_schema_cannot_be_renamed_out_of_its_rules() {
         assert_eq!(result.is_err(), halts, "{pairs:?}");
     }
 }
+
+#[test]
+fn a_type_that_the_source_no_longer_has_needs_a_resync() {
+    let mut with_enum = users();
+    (
+        with_enum.columns[1].type_oid,
+        with_enum.columns[1].base_type_oid,
+    ) = (20_000, 0);
+    let mut lost = Session::new(&[]);
+    assert_eq!(lost.requests([statement(with_enum.clone())]), ["users"]);
+    let mut known = Session::new(&[]);
+    known.collector.add_types(vec![TypeLayout {
+        oid: 20_000,
+        kind: "e".to_owned(),
+        ..TypeLayout::default()
+    }]);
+    assert!(known.requests([statement(with_enum)]).is_empty());
+}
