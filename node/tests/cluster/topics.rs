@@ -205,6 +205,37 @@ async fn a_dump_works_for_a_stream_stored_in_a_topic() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn removing_a_source_removes_the_subscription_of_its_replica() -> Result<()> {
+    let Some(pulsar) = Pulsar::shared().await? else {
+        return Ok(());
+    };
+    let name = topic_name();
+    let harness = captured_with(crate::T, &format!("--log {}", pulsar.topic(&name))).await?;
+    harness.server.sql("CREATE DATABASE replica").await?;
+    let url = harness.server.url("replica");
+    harness
+        .node
+        .run(&format!(
+            "replica add r1 --source shop --follow --url '{url}'"
+        ))
+        .await?;
+    let path = format!("/admin/v2/persistent/public/default/{name}/subscriptions");
+    until("the replica's subscription", async || {
+        let listed = pulsar
+            .get(&path)
+            .await
+            .map_err(|error| error.to_string())?
+            .to_string();
+        listed.contains("replica:r1").then_some(()).ok_or(listed)
+    })
+    .await?;
+    harness.node.run("source rm shop --yes").await?;
+    let listed = pulsar.get(&path).await?.to_string();
+    assert!(!listed.contains("replica:r1"), "{listed}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_unusable_topic_is_rejected_before_anything_is_created() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());

@@ -13,18 +13,12 @@ pub struct Location {
     pub addresses: BTreeSet<String>,
 }
 
-impl Location {
-    fn shares_server(&self, other: &Self) -> bool {
-        !self.addresses.is_disjoint(&other.addresses)
-    }
-}
-
 /// Where a pool leads after PgBouncer has reloaded its configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
     /// The database that becomes the source.
     Expected,
-    /// Nothing speaks against the address, but the node does not use it.
+    /// The address is not one that the node uses for either server.
     Unconfirmed,
     /// The same database as before.
     Unchanged,
@@ -50,22 +44,29 @@ impl Redirect {
             source,
             replica,
         } = self;
-        let is_same_server = reloaded.shares_server(pool);
-        if is_same_server && reloaded.database == pool.database {
-            return Route::Unchanged;
-        }
-        // A name or address counts only if the pool has used the node's name or address for the source.
-        let has_wrong_name =
-            pool.database == source.database && reloaded.database != replica.database;
-        let has_wrong_server = is_same_server && pool.shares_server(source);
-        let is_replica_server = reloaded.shares_server(replica);
-        if has_wrong_name || has_wrong_server && !is_replica_server {
-            Route::Elsewhere
-        } else if is_replica_server && reloaded.database == replica.database {
+        let is_same_server = self.is_same_server(reloaded, pool);
+        let is_on_replica_server = self.is_same_server(reloaded, replica);
+        if reloaded == pool || is_same_server && reloaded.database == pool.database {
+            Route::Unchanged
+        } else if is_on_replica_server && reloaded.database == replica.database {
             Route::Expected
+        } else if is_on_replica_server && pool.database == source.database
+            || is_same_server && self.is_same_server(pool, source)
+        {
+            // The pool has used the node's name or address for the source, so the two are comparable.
+            Route::Elsewhere
         } else {
             Route::Unconfirmed
         }
+    }
+
+    /// Ignores the address of a gateway that leads to both servers.
+    fn is_same_server(&self, one: &Location, other: &Location) -> bool {
+        let is_gateway =
+            |it: &String| self.source.addresses.contains(it) && self.replica.addresses.contains(it);
+        one.addresses
+            .intersection(&other.addresses)
+            .any(|it| !is_gateway(it))
     }
 }
 
@@ -92,13 +93,17 @@ mod tests {
             ("old/shop", "old/store", Route::Elsewhere),
             ("old/shop", "new/shop", Route::Elsewhere),
             ("proxy/shop", "proxy/store", Route::Unconfirmed),
+            ("proxy/shop", "proxy/shop_new", Route::Unconfirmed),
+            ("old,gateway/shop", "new,gateway/store", Route::Expected),
+            ("old,gateway/shop", "other,gateway/shop", Route::Unconfirmed),
             ("proxy/blue", "proxy/green", Route::Unconfirmed),
+            ("gateway/shop", "gateway/shop", Route::Unchanged),
             ("proxy/blue", "proxy/blue", Route::Unchanged),
         ] {
             let redirect = Redirect {
                 pool: at(pool),
-                source: at("old/shop"),
-                replica: at("new/store"),
+                source: at("old,gateway/shop"),
+                replica: at("new,gateway/store"),
             };
             assert_eq!(redirect.route(&at(reloaded)), route, "{pool} {reloaded}");
         }

@@ -179,10 +179,10 @@ pub const TRIAL_INCOMPLETE: ErrorCode = ErrorCode {
 
 pub const NOT_FENCED: ErrorCode = ErrorCode {
     code: "PGC-U17",
-    title: "the read-only database of an upgrade accepts writes",
-    text: "Its fence was removed, or a subscription or a role's setting bypasses the fence. Writes to that database never \
+    title: "the read-only database of an upgrade is not fully fenced",
+    text: "Its fence was removed, or a subscription or a role's setting bypasses it. Writes to that database never \
            reach the source, and a repair deletes them. Replication continues meanwhile.",
-    next: "remove the cause that the message names, and save any rows that `pgcapture replica verify NAME` finds only in that \
-           database. To restore a removed fence, terminate that database's sessions after this statement: \
+    next: "remove the cause that the message names, then verify the replica and save any rows that only it has. To restore \
+           a removed fence, terminate that database's sessions after this statement: \
            ALTER DATABASE NAME SET default_transaction_read_only = on;",
 };

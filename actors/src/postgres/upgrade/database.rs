@@ -353,10 +353,15 @@ impl Database {
 
     /// Drops the slot if it exists and belongs to this database.
     pub async fn drop_slot(&mut self, slot: &str) -> Result<(), PgError> {
-        let found = catalog::slot(&mut self.connection, slot).await?;
-        if found.and_then(|slot| slot.database).as_deref() != Some(self.config.database()) {
+        if !self.has_slot(slot).await? {
             return Ok(());
         }
         catalog::drop_slot(&mut self.connection, slot, true).await
+    }
+
+    /// Returns whether the slot exists and belongs to this database.
+    pub async fn has_slot(&mut self, slot: &str) -> Result<bool, PgError> {
+        let found = catalog::slot(&mut self.connection, slot).await?;
+        Ok(found.and_then(|slot| slot.database).as_deref() == Some(self.config.database()))
     }
 }

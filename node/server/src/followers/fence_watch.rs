@@ -32,15 +32,29 @@ fn settled_upgrade(consensus: &dyn Consensus, follower: &Follower) -> Option<Upg
     (is_current && upgrade.in_progress().is_none()).then(|| upgrade.clone())
 }
 
-async fn find_problem(target: &Config) -> Result<Option<String>, PgError> {
+async fn find_problem(
+    target: &Config,
+    url: &str,
+    slot: &str,
+) -> Result<Option<Diagnostic>, PgError> {
     let mut database = Database::connect(target).await?;
-    if !database.is_fenced().await? {
-        return Ok(Some(
-            "its setting default_transaction_read_only was removed".to_owned(),
-        ));
+    let problem = |reason: &str| {
+        diagnostic(
+            &NOT_FENCED,
+            format!("{url} must be read-only, but {reason}"),
+        )
+    };
+    if database.is_fenced().await? {
+        let bypasses = database.fence_bypasses().await?;
+        return Ok((!bypasses.is_empty()).then(|| problem(&listed(&bypasses))));
     }
-    let bypasses = database.fence_bypasses().await?;
-    Ok((!bypasses.is_empty()).then(|| listed(&bypasses)))
+    Ok(Some(match database.has_slot(slot).await? {
+        false => problem("its setting default_transaction_read_only was removed"),
+        true => Diagnostic {
+            next: "do not fence it; the cluster state may be older than the last switchover (docs/recovery.md)".to_owned(),
+            ..problem("it has the source's slot and accepts writes")
+        },
+    }))
 }
 
 /// Keeps `found` up to date. Never returns.
@@ -57,17 +71,21 @@ pub(super) async fn watch_fence(
             found.send_replace(None);
             continue;
         };
+        let slot = consensus
+            .state()
+            .borrow()
+            .sources
+            .get(&follower.source)
+            .map(|it| it.slot.clone());
+        let slot = slot.unwrap_or_default();
+        let check = Box::pin(find_problem(&target, &follower.url, &slot));
         // The applier reports a database that cannot be reached.
-        let Ok(Ok(problem)) = timeout(CHECK_TIMEOUT, Box::pin(find_problem(&target))).await else {
+        let Ok(Ok(problem)) = timeout(CHECK_TIMEOUT, check).await else {
             continue;
         };
         if settled_upgrade(&*consensus, &follower) != Some(upgrade) {
             continue;
         }
-        let problem = problem.map(|reason| {
-            let text = format!("{} must be read-only, but {reason}", follower.url);
-            diagnostic(&NOT_FENCED, text)
-        });
         if found.send_replace(problem.clone()) != problem
             && let Some(Diagnostic { code, text, next }) = problem
         {

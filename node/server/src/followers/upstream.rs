@@ -9,7 +9,7 @@ use pgcapture_actors::{
     consensus::Consensus,
     postgres::{Config, PgError, sequences::advance_sequences},
 };
-use pgcapture_engine::{lsn::Lsn, slot::fence::SessionOwner};
+use pgcapture_engine::{codes::upgrade::NOT_FENCED, lsn::Lsn, slot::fence::SessionOwner};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -72,7 +72,10 @@ impl FollowedSource {
             // On a replica that lags further, a name may refer to a different sequence than on the
             // source.
             let FollowerStatus { state, lag, .. } = *status.borrow();
-            if state != FollowerState::Following || lag > SEQUENCE_SYNC_INTERVAL {
+            let diagnostic = status.borrow().diagnostic.as_ref().map(|it| it.code);
+            let is_applying =
+                state == FollowerState::Following || diagnostic == Some(NOT_FENCED.code);
+            if !is_applying || lag > SEQUENCE_SYNC_INTERVAL {
                 continue;
             }
             let round = Box::pin(async { advance_sequences(&self.config()?, &target).await });

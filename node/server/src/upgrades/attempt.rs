@@ -354,6 +354,7 @@ impl Run {
         let Sides { pair, from, to, .. } = sides;
         check_same_capture(from, &pair.source.publication, capture).await?;
         check_no_bypass(from).await?;
+        check_no_bypass(to).await?;
         let sequences = copy_sequences(from.connection(), to.connection());
         journal.step("set the sequences", sequences).await?;
         let reverse = async {
@@ -373,8 +374,8 @@ impl Run {
 }
 
 /// The checks before the fence can be hours old, because the row comparison follows them.
-async fn check_no_bypass(source: &mut Database) -> Result<(), SourceError> {
-    let bypasses = source.fence_bypasses().await?;
+async fn check_no_bypass(database: &mut Database) -> Result<(), SourceError> {
+    let bypasses = database.fence_bypasses().await?;
     match bypasses.is_empty() {
         true => Ok(()),
         false => Err(failure(&CANNOT_FENCE, listed(&bypasses))),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgcapture_actors::postgres::{Config, PgError, catalog, upgrade::Database};
+use pgcapture_actors::postgres::{Config, PgError, upgrade::Database};
 use tokio::time::timeout;
 
 use super::{Upgrades, wrong_state};
@@ -10,12 +10,14 @@ use crate::sources::SourceError;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Only the source has the slot and accepts writes, because a switchover lifts the fence after it has decided.
-async fn is_source(config: &Config, slot: &str) -> Result<bool, PgError> {
-    let mut database = Database::connect(config).await?;
-    let slot = catalog::slot(database.connection(), slot).await?;
-    let has_slot = slot.is_some_and(|it| it.database.as_deref() == Some(config.database()));
-    Ok(has_slot && !database.is_fenced().await?)
+/// Only the source has the slot and accepts writes, because a switchover lifts the fence after it has decided. Returns false
+/// for a database that cannot be reached, which must not prevent the end of its upgrade.
+async fn is_source(config: &Config, slot: &str) -> bool {
+    let check = async {
+        let mut database = Database::connect(config).await?;
+        Ok::<_, PgError>(database.has_slot(slot).await? && !database.is_fenced().await?)
+    };
+    matches!(timeout(CHECK_TIMEOUT, Box::pin(check)).await, Ok(Ok(true)))
 }
 
 impl Upgrades {
@@ -29,15 +31,14 @@ impl Upgrades {
         let Some(pair) = pair.filter(|it| it.upgrade.in_progress().is_none()) else {
             return Ok(());
         };
-        let has_moved = async {
-            let (own, other) = self.configs(&pair)?;
-            let slot = &pair.source.slot;
-            Ok::<_, SourceError>(is_source(&other, slot).await? && !is_source(&own, slot).await?)
-        };
-        // An unreachable database must not prevent the end of its upgrade.
-        let Ok(Ok(true)) = timeout(CHECK_TIMEOUT, Box::pin(has_moved)).await else {
+        // Without its password, a database cannot be reached either.
+        let Ok((own, other)) = self.configs(&pair) else {
             return Ok(());
         };
+        let slot = &pair.source.slot;
+        if !is_source(&other, slot).await || is_source(&own, slot).await {
+            return Ok(());
+        }
         let text = format!(
             "the cluster state is older than the last switchover: {} has the slot and accepts writes, but the source is {}",
             pair.replica.url, pair.source.url
