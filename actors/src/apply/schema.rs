@@ -141,6 +141,13 @@ impl Schema {
                     .handle_ddl_conflict(at, ConflictKind::Ddl { what })
                     .await
             }
+            (
+                Replay::Unknown,
+                Ok(Some(Effects {
+                    unlisted_from: Some(publication),
+                    ..
+                })),
+            ) => writer.handle_missed_rows(at, &publication).await,
             (Replay::Unknown, _) | (Replay::Statement { .. }, Err(_)) => {
                 let what = format!("{tag}: the source could not record the statement");
                 writer

@@ -394,6 +394,24 @@ impl<'a> Writer<'a> {
         self.handle_conflict(at, "DDL", String::new(), found).await
     }
 
+    /// Handles the report that a publication has missed rows of `pgcapture.ddl_logs`. It may be another source's.
+    pub(super) async fn handle_missed_rows(
+        &mut self,
+        at: Checkpoint,
+        publication: &str,
+    ) -> Result<(), Abort> {
+        let upstream = self.options.upstream.as_ref();
+        if upstream.is_some_and(|it| it.publication() != publication) {
+            return Ok(());
+        }
+        let what = format!(
+            "DDL may be missing, because publication {publication} has lacked pgcapture.ddl_logs; make those \
+             changes on the replica, skip this report, and verify the replica"
+        );
+        self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
+            .await
+    }
+
     /// Records a conflict that does not halt the applier.
     pub(super) async fn record(&mut self, conflict: Conflict) -> Result<(), Abort> {
         let (log, code) = (self.options.id.as_str(), conflict.error_code().code);

@@ -58,6 +58,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
         include_str!("ddl/grantees.sql"),
         include_str!("ddl/spares.sql"),
         include_str!("ddl/waits.sql"),
+        include_str!("ddl/losses.sql"),
         include_str!("ddl/tables.sql"),
         include_str!("ddl/access.sql"),
         include_str!("ddl/triggers.sql"),
@@ -77,7 +78,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 15;
+const VERSION: u32 = 16;
 
 /// The script that removes DDL capture, in one transaction.
 pub const REMOVE: &str = include_str!("ddl/remove.sql");

@@ -4,6 +4,7 @@
 mod bad_input;
 mod key_order;
 mod local_differences;
+mod lost_ddl;
 mod messages;
 mod migrations;
 mod pair;

@@ -77,6 +77,8 @@ pub struct Effects {
     pub owners: Vec<OwnedObject>,
     /// Roles that may have owned these objects in between, and so lost their grants on them.
     pub former_grantees: Vec<String>,
+    /// In a row without a statement: this publication has missed rows, because it lacked `pgcapture.ddl_logs`.
+    pub unlisted_from: Option<String>,
 }
 
 /// The rights of a statement's author that the statement may have needed. The lists can be incomplete.

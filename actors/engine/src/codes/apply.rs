@@ -181,7 +181,7 @@ pub const POSITION_CHANGED: ErrorCode = ErrorCode {
     code: "PGC-A18",
     title: "another session changed the position of a logical replica",
     text: "The row in `pgcapture.sources` is not the one that the applier stored. A backup of the replica was probably \
-           restored into its database. The applier starts again from the position that it finds.",
+           restored into its database. The applier starts again from the position that it finds, and halts if there is none yet.",
     next: "if the restore was not a single transaction, run `pgcapture replica verify NAME` when it has ended; pause a \
            replica before you restore it",
 };

@@ -152,7 +152,8 @@ pub const DATABASE_MISSING: ErrorCode = ErrorCode {
     title: "the database does not exist",
     text: "The server is reachable, but the database in the URL does not exist.",
     next: "Correct the database in the URL. For an existing source, run `pgcapture source set NAME --url \
-           URL`. If the database was dropped permanently, run `pgcapture source rm NAME --keep-slot --yes`.",
+           URL`. If a source's database was dropped permanently, run `pgcapture source rm NAME --keep-slot --yes`. \
+           If the message is about a replica, restore its database or run `pgcapture replica rm NAME --yes`.",
 };
 
 pub const READ_ONLY: ErrorCode = ErrorCode {
@@ -270,7 +271,8 @@ pub const SLOT_OTHER_DATABASE: ErrorCode = ErrorCode {
     code: "PGC-S16",
     title: "the slot belongs to another database",
     text: "A logical slot sees the changes of one database only.",
-    next: "Choose another slot name, or correct the database in the URL.",
+    next: "Choose another slot name, or correct the database in the URL. If another database has taken over \
+           the name of a source's database, follow \"Another database takes over the name\" in docs/postgres-failover.md.",
 };
 
 pub const SLOT_EXISTS: ErrorCode = ErrorCode {

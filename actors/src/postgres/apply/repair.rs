@@ -13,10 +13,14 @@ use crate::postgres::{Config, Connection, PgError, Replication, Row};
 const SKIPS: &str = "CREATE TABLE IF NOT EXISTS pgcapture.skips (source text, commit pg_lsn, seq bigint, \
      message text NOT NULL, is_requested boolean NOT NULL, PRIMARY KEY (source, commit, seq))";
 
+/// A request that the command has confirmed must survive a crash of the replica.
+const SETTINGS: &str = "SET lock_timeout = '10s'; \
+     SELECT set_config('synchronous_commit', 'local', false) WHERE current_setting('synchronous_commit') = 'off'";
+
 async fn connect(config: &Config) -> Result<Connection, PgError> {
     let config = config.clone().with_application_name("pgcapture/repair");
     let mut connection = Connection::connect(&config.on_primary(), Replication::Off).await?;
-    connection.batch_execute("SET lock_timeout = '10s'").await?;
+    connection.batch_execute(SETTINGS).await?;
     Ok(connection)
 }
 

@@ -37,6 +37,8 @@ BEGIN
     IF missing IS NOT NULL THEN
         EXECUTE constants_sql INTO before USING types;
     END IF;
+    -- For the event triggers of a replica that is also a source. The applier's own statements have no recorded settings.
+    PERFORM set_config('pgcapture.replays_source', 'on', true) WHERE settings <> '{}';
     PERFORM set_config('search_path', path, true);
     EXECUTE statement;
     SET CONSTRAINTS ALL IMMEDIATE;

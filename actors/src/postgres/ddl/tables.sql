@@ -550,6 +550,8 @@ BEGIN
         RETURN;
     ELSIF NOT pgcapture.is_replaying() THEN
         PERFORM pgcapture.check_owners();
+    ELSE
+        PERFORM pgcapture.report_replayed(TG_TAG);
     END IF;
     -- The stack lacks the text of a statement in a SQL function.
     IF TG_TAG = 'ALTER TABLE' AND concat(stack, current_query()) ~* 'unlogged|expression|type|SQL function "' THEN
@@ -586,6 +588,7 @@ BEGIN
             WHERE pg_has_role(current_setting('pgcapture.caller_role')::name, reader, 'USAGE')
             AND (position(lower(reader) IN words) > 0 OR words ~ '(current|session)_(user|role)')));
     ELSIF TG_TAG IN ('ALTER PUBLICATION', 'DROP PUBLICATION') THEN
+        PERFORM set_config('pgcapture.ddl_publications', pgcapture.ddl_publications()::text, true);
         -- The statement expects every captured table in the publication itself.
         PERFORM pgcapture.move_tables(oid, '2 s'::interval) FROM pg_publication
         WHERE oid IN (SELECT publication FROM pgcapture.ddl_patterns)
@@ -692,6 +695,9 @@ DECLARE
     id oid;
 BEGIN
     stack := pgcapture.call_stack();
+    IF TG_TAG = 'ALTER PUBLICATION' AND NOT pgcapture.is_own_statement(stack) THEN
+        PERFORM pgcapture.check_ddl_publications();
+    END IF;
     IF pgcapture.is_replaying() THEN
         RETURN;
     ELSIF TG_EVENT = 'table_rewrite' THEN

@@ -248,7 +248,10 @@ fn not_dropped(error: &SourceError, source: &Source) -> SourceError {
         }
     }
     let next = if error_code == &codes::DATABASE_MISSING {
-        format!("the slots were dropped with the database; remove only the source: {keep}")
+        format!(
+            "if the database was renamed, it still has the slot, so correct the source's URL and retry. If it was \
+             dropped, its slots are gone; remove only the source: {keep}"
+        )
     } else {
         format!(
             "retry when the database responds. To remove only the source now, run: {keep}; if the server \
