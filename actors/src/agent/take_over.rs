@@ -169,6 +169,12 @@ impl TakeOver<'_> {
                 return Err(PgError::check(&codes::PUBLICATION_MISSING, what).into());
             }
             None => {
+                // After a rename, the publication is still in the slot's database, and nothing is lost.
+                let database = self.config.database();
+                probe
+                    .slot
+                    .iter()
+                    .try_for_each(|it| it.check_database(database))?;
                 return Err(declare_open(parts, self.publisher, Lost::publication(spec)).await);
             }
         };

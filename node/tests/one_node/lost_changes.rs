@@ -258,3 +258,36 @@ async fn a_damaged_log_that_was_moved_away_halts_until_the_gap_is_accepted() -> 
     assert_eq!(consumer.take_until(9).await?, [9]);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_database_that_takes_over_the_name_causes_no_gap() -> Result<()> {
+    let harness = captured_with(T, "").await?;
+    let (node, server) = (&harness.node, &harness.server);
+    server.sql("INSERT INTO t VALUES (1)").await?;
+    node.run("source show shop --until caught-up\nsource pause shop")
+        .await?;
+    let admin = server.session("template1").await?;
+    let rename = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE datname = 'postgres'; \
+                  ALTER DATABASE postgres RENAME TO renamed";
+    admin.sql(rename).await?;
+    admin
+        .sql("CREATE DATABASE postgres TEMPLATE template0")
+        .await?;
+    node.run("source resume shop").await?;
+    node.until_diagnostic("shop", "PGC-S16").await?;
+
+    server
+        .session("renamed")
+        .await?
+        .sql("INSERT INTO t VALUES (2)")
+        .await?;
+    let url = server.url("renamed");
+    node.run(&format!(
+        "source set shop --url '{url}' --other-server\nsource show shop --until caught-up"
+    ))
+    .await?;
+    assert_eq!(listed_gaps(&harness).await?, []);
+    let rows = node.rows("tail shop --from earliest -n 2").await?;
+    assert_eq!(rows.len(), 2, "{rows:?}");
+    Ok(())
+}

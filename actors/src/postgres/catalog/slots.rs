@@ -150,11 +150,7 @@ impl SlotState {
                 return Err(PgError::check(&source::SLOT_OTHER_PLUGIN, what));
             }
         }
-        if let Some(other) = self.database.as_deref().filter(|other| *other != database) {
-            let what =
-                format!("slot \"{name}\" belongs to database \"{other}\", not \"{database}\"");
-            return Err(PgError::check(&source::SLOT_OTHER_DATABASE, what));
-        }
+        self.check_database(database)?;
         match &self.invalidation_reason {
             Some(reason) => {
                 let what = format!("slot \"{name}\" was invalidated ({reason})");
@@ -162,6 +158,18 @@ impl SlotState {
             }
             None => Ok(()),
         }
+    }
+
+    /// # Errors
+    ///
+    /// [`PgError::Check`] if the slot belongs to another database.
+    pub fn check_database(&self, database: &str) -> Result<(), PgError> {
+        let Some(other) = self.database.as_deref().filter(|other| *other != database) else {
+            return Ok(());
+        };
+        let name = &self.name;
+        let what = format!("slot \"{name}\" belongs to database \"{other}\", not \"{database}\"");
+        Err(PgError::check(&source::SLOT_OTHER_DATABASE, what))
     }
 }
 
