@@ -73,7 +73,7 @@ pub struct TailArgs {
     /// Stop after this many changes.
     #[arg(short = 'n', long, value_name = "COUNT")]
     count: Option<u64>,
-    /// Line format: %t time, %o operation, %T table, %k key, %j row, %O old values, %l LSN, %s
+    /// Line format of row changes: %t time, %o operation, %T table, %k key, %j row, %O old values, %l LSN, %s
     /// sequence number in the transaction, %c checkpoint, %% percent sign, \n and \t.
     #[arg(short = 'f', long, value_name = "FMT")]
     format: Option<String>,

@@ -447,10 +447,10 @@ pub const UNDECODABLE: ErrorCode = ErrorCode {
     code: "PGC-S39",
     title: "PostgreSQL cannot decode a transaction",
     text: "The server's logical decoding fails at the same transaction on every attempt. One known cause is a \
-           PostgreSQL bug with transactions that roll DDL back to a savepoint and then run further DDL. All \
-           earlier changes are in the change log, and the slot retains all later ones.",
-    next: "If a minor release of PostgreSQL corrects this error, install it and resume the source. Otherwise skip \
-           that one transaction and declare it as a gap: pgcapture source resume NAME --accept-gap.",
+           PostgreSQL bug with transactions that roll DDL back to a savepoint and then run further DDL. Another is \
+           ALTER DATABASE … SET TABLESPACE, after which no earlier transaction can be decoded. All earlier changes are in the change log, and the slot retains all later ones.",
+    next: "If the database was moved to another tablespace, move it back and resume the source. If a minor release \
+           of PostgreSQL corrects this error, install it and resume the source. Otherwise skip that one transaction and declare it as a gap: pgcapture source resume NAME --accept-gap.",
 };
 
 pub const NO_BINARIES: ErrorCode = ErrorCode {
