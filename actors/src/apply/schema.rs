@@ -141,13 +141,9 @@ impl Schema {
                     .handle_ddl_conflict(at, ConflictKind::Ddl { what })
                     .await
             }
-            (
-                Replay::Unknown,
-                Ok(Some(Effects {
-                    unlisted_from: Some(publication),
-                    ..
-                })),
-            ) => writer.handle_missed_rows(at, &publication).await,
+            (Replay::Unknown, Ok(Some(effects))) if effects.missed.is_some() => {
+                writer.handle_missed_ddl(at, &tag, &effects).await
+            }
             (Replay::Unknown, _) | (Replay::Statement { .. }, Err(_)) => {
                 let what = format!("{tag}: the source could not record the statement");
                 writer

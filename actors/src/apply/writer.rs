@@ -10,6 +10,7 @@ use pgcapture_engine::{
         OnConflict,
         change::Change,
         conflict::{Conflict, ConflictKind},
+        effects::{Effects, MissedDdl},
         owner_notices::OwnerNotices,
         planner::{AddOutcome, Planner},
         renames::Renames,
@@ -394,20 +395,24 @@ impl<'a> Writer<'a> {
         self.handle_conflict(at, "DDL", String::new(), found).await
     }
 
-    /// Handles the report that a publication has missed rows of `pgcapture.ddl_logs`. It may be another source's.
-    pub(super) async fn handle_missed_rows(
+    /// Handles the report that a publication has missed DDL, unless it is that of another source.
+    pub(super) async fn handle_missed_ddl(
         &mut self,
         at: Checkpoint,
-        publication: &str,
+        tag: &str,
+        effects: &Effects,
     ) -> Result<(), Abort> {
         let upstream = self.options.upstream.as_ref();
-        if upstream.is_some_and(|it| it.publication() != publication) {
+        let is_ours =
+            |missed: &&MissedDdl| upstream.is_none_or(|it| it.publication() == missed.publication);
+        let Some(what) = effects
+            .missed
+            .as_ref()
+            .filter(is_ours)
+            .map(|it| it.describe(tag))
+        else {
             return Ok(());
-        }
-        let what = format!(
-            "DDL may be missing, because publication {publication} has lacked pgcapture.ddl_logs; make those \
-             changes on the replica, skip this report, and verify the replica"
-        );
+        };
         self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
             .await
     }

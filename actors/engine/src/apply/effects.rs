@@ -77,8 +77,34 @@ pub struct Effects {
     pub owners: Vec<OwnedObject>,
     /// Roles that may have owned these objects in between, and so lost their grants on them.
     pub former_grantees: Vec<String>,
-    /// In a row without a statement: this publication has missed rows, because it lacked `pgcapture.ddl_logs`.
-    pub unlisted_from: Option<String>,
+    /// Set in a row without a statement that concerns only one publication.
+    pub missed: Option<MissedDdl>,
+}
+
+/// DDL that could not reach the stream of one publication.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub struct MissedDdl {
+    pub publication: String,
+    /// `unlisted` if the publication lacked `pgcapture.ddl_logs`, or `replayed` if the source is a logical replica.
+    cause: String,
+}
+
+impl MissedDdl {
+    /// Describes the conflict for the operator of a replica.
+    #[must_use]
+    pub fn describe(&self, tag: &str) -> String {
+        match self.cause.as_str() {
+            "replayed" => format!(
+                "{tag}: the source is itself a replica, and does not record the DDL that it replays; see \
+                 \"A replica as a source\" in docs/replica-limits.md"
+            ),
+            _ => format!(
+                "DDL may be missing, because publication {} has lacked pgcapture.ddl_logs; make those changes on the \
+                 replica, skip this report, and verify the replica",
+                self.publication
+            ),
+        }
+    }
 }
 
 /// The rights of a statement's author that the statement may have needed. The lists can be incomplete.

@@ -1,9 +1,21 @@
 -- Reports DDL that cannot reach the stream, so that replicas halt instead of applying later rows to an outdated schema.
 
+-- Writes a row without a statement, at which only the replicas of one publication halt.
+CREATE OR REPLACE FUNCTION pgcapture.report_missed(publication_name text, tag text, cause text)
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    PERFORM pgcapture.write_row('-- not recorded'::text, tag, NULL::int, NULL::text,
+        jsonb_build_object('missed', jsonb_build_object('publication', publication_name, 'cause', cause)));
+END
+$function$;
+
 -- Before a statement that an applier replays: reports it if this database is in turn a source of replicated tables. It
 -- cannot be recorded, because the applier runs it with corrections and fallbacks that suit only this database.
 CREATE OR REPLACE FUNCTION pgcapture.report_replayed(tag text)
 RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    -- The publications that have a replicated table; NULL if our role cannot find out.
+    affected oid[];
 BEGIN
     IF current_setting('pgcapture.replays_source', true) IS DISTINCT FROM 'on' OR tag IN ('REFRESH MATERIALIZED VIEW', 'REINDEX')
     THEN
@@ -18,15 +30,12 @@ BEGIN
         RETURN;
     END IF;
     IF has_table_privilege('pgcapture.source_catalog', 'SELECT') THEN
-        IF NOT EXISTS (SELECT FROM pg_publication p WHERE puballtables OR oid = ANY (pgcapture.ddl_publications()) AND EXISTS (
-            SELECT FROM pg_publication_rel JOIN pg_class c ON c.oid = prrelid JOIN pg_namespace n ON n.oid = relnamespace
-            JOIN pgcapture.source_catalog s ON s.kind = 'table' AND s.schema = nspname AND s.name = relname
-            WHERE prpubid = p.oid))
-        THEN
-            RETURN;
-        END IF;
+        affected := ARRAY(SELECT prpubid FROM pg_publication_rel JOIN pg_class c ON c.oid = prrelid
+            JOIN pg_namespace n ON n.oid = relnamespace
+            JOIN pgcapture.source_catalog s ON s.kind = 'table' AND s.schema = nspname AND s.name = relname);
     END IF;
-    PERFORM pgcapture.report_failure(tag, 'this database is a logical replica, and has replayed the statement'::text);
+    PERFORM pgcapture.report_missed(pubname::text, tag, 'replayed'::text) FROM pg_publication
+    WHERE puballtables OR oid = ANY (pgcapture.ddl_publications()) AND (affected IS NULL OR oid = ANY (affected));
 END
 $function$;
 
@@ -60,8 +69,7 @@ BEGIN
         PERFORM pgcapture.notify_client('WARNING'::text,
             format('publication %s has missed DDL or notices while it lacked pgcapture.ddl_logs', listed.pubname),
             'Its logical replicas halt here.'::text);
-        PERFORM pgcapture.write_row('-- not recorded'::text, 'ALTER PUBLICATION'::text, NULL::int, NULL::text,
-            jsonb_build_object('unlisted_from', listed.pubname));
+        PERFORM pgcapture.report_missed(listed.pubname::text, 'ALTER PUBLICATION'::text, 'unlisted'::text);
     END LOOP;
 END
 $function$;

@@ -63,7 +63,7 @@ async fn replayed_ddl_halts_the_next_replica_of_a_chain() -> Result<()> {
         .await?;
     pair.until_applied().await?;
     node.until("replica show r2", |it| {
-        it["trouble"].to_string().contains("could not record")
+        it["trouble"].to_string().contains("is itself a replica")
     })
     .await?;
     let last = first.session("last").await?;
