@@ -162,21 +162,9 @@ impl TakeOver<'_> {
         // may have been lost.
         let is_known = self.attested.is_some() || self.publication.is_some();
         let is_new = tail.origin() == Origin::default() && !is_known;
-        let publication_oid = match probe.publication_oid {
-            Some(oid) => oid,
-            None if is_new => {
-                let what = format!("publication \"{}\" does not exist", spec.publication);
-                return Err(PgError::check(&codes::PUBLICATION_MISSING, what).into());
-            }
-            None => {
-                // After a rename, the publication is still in the slot's database, and nothing is lost.
-                let database = self.config.database();
-                probe
-                    .slot
-                    .iter()
-                    .try_for_each(|it| it.check_database(database))?;
-                return Err(declare_open(parts, self.publisher, Lost::publication(spec)).await);
-            }
+        let Some(publication_oid) = probe.publication_oid else {
+            self.check_publication_was_dropped(&probe, is_new)?;
+            return Err(declare_open(parts, self.publisher, Lost::publication(spec)).await);
         };
         let (history, connection) = (
             self.history.clone().unwrap_or_default(),
@@ -222,6 +210,24 @@ impl TakeOver<'_> {
             is_new,
             walsender,
         })
+    }
+
+    /// Fails if the publication is missing for a reason that has lost no changes.
+    fn check_publication_was_dropped(
+        &self,
+        probe: &SourceProbe,
+        is_new: bool,
+    ) -> Result<(), PgError> {
+        if is_new {
+            let what = format!(
+                "publication \"{}\" does not exist",
+                self.parts.spec.publication
+            );
+            return Err(PgError::check(&codes::PUBLICATION_MISSING, what));
+        }
+        // After a rename, the publication is still in the slot's database.
+        let mut slot = probe.slot.iter();
+        slot.try_for_each(|it| it.check_database(self.config.database()))
     }
 
     /// Probes the source and frees the slot. If another session held the slot, reads the slot's
