@@ -254,6 +254,14 @@ impl Definition {
         configure(self.kind, target, access).await
     }
 
+    /// Returns the names of the secret options that are set.
+    pub(crate) fn secret_options(&self) -> impl Iterator<Item = &str> {
+        let options = self.kind.options.iter();
+        options.filter_map(|(name, kind)| {
+            (*kind == OptionKind::Secret && self.options.contains_key(*name)).then_some(*name)
+        })
+    }
+
     /// Configures the destination of dead letters. It gets the sink's credentials and other options
     /// only if it is on the same server.
     pub(crate) async fn dead_letter_connector(

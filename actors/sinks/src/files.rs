@@ -15,6 +15,7 @@ mod multipart;
 mod parquet_file;
 mod row_group;
 mod s3;
+mod s3_transport;
 mod shape;
 mod store;
 #[cfg(test)]
@@ -117,7 +118,7 @@ impl Connector for Files {
 
     async fn open(&self, repairs: Arc<dyn Repairs>) -> Result<Opened, SinkError> {
         let writer = self.encoding.target.writer.clone();
-        let committer = Committer::claim(Arc::clone(&self.store), writer).await?;
+        let committer = Committer::claim(Arc::clone(&self.store), writer, repairs.as_ref()).await?;
         Ok(Opened {
             position: committer.position(),
             stores_position: true,

@@ -155,6 +155,9 @@ pub trait Repairs: Send + Sync {
     /// that makes the table stale, so that a crash cannot lose the request.
     async fn request(&self, table: &TableName, reason: &str, after: Lsn) -> Result<(), SinkError>;
 
+    /// Like [`Self::request`], for all tables.
+    async fn request_all(&self, reason: &str, after: Lsn) -> Result<(), SinkError>;
+
     /// Returns whether a request with this reason is needless, because a resync is approved or the
     /// same request already waits for approval. The sink then gets a `Body::DumpEnd` for the table,
     /// unless a user dismisses the request.

@@ -182,6 +182,10 @@ impl Repairs for RecordedRepairs {
         Ok(())
     }
 
+    async fn request_all(&self, reason: &str, after: Lsn) -> Result<(), SinkError> {
+        self.request(&name("*"), reason, after).await
+    }
+
     fn is_pending(&self, _: &TableName, _: &str) -> bool {
         false
     }

@@ -121,8 +121,8 @@ pub const ROW_REJECTED: ErrorCode = ErrorCode {
     title: "the sink cannot write a row",
     text: "The row is too large, has a value that the target cannot hold, or was refused by the target. \
            The sink has halted before this row, and its changes wait in the change log.",
-    next: "remove the cause and run `pgcapture sink resume NAME`; or set the option dead_letter, to write \
-           such rows elsewhere and continue",
+    next: "remove the cause and run `pgcapture sink resume NAME`; or set the option dead_letter to a \
+           destination that accepts such rows",
 };
 
 pub const RULE_MISMATCH: ErrorCode = ErrorCode {

@@ -35,6 +35,17 @@ impl SinkError {
         Self::new(&sink::INVALID_OPTION, message)
     }
 
+    /// Turns an error about the content of one of the `secrets` options into a retryable one. The file or variable that an
+    /// option refers to can be corrected while the sink runs.
+    #[must_use]
+    pub fn retrying_secrets<'a>(self, mut secrets: impl Iterator<Item = &'a str>) -> Self {
+        let is_about = |name: &str| self.message.starts_with(&Self::option(name, "").message);
+        match self.code.code == sink::INVALID_OPTION.code && secrets.any(is_about) {
+            true => Self::new(&sink::DENIED, self.message),
+            false => self,
+        }
+    }
+
     /// Returns whether the error can end without a change to the sink. Other errors halt the sink.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
@@ -48,5 +59,18 @@ impl SinkError {
         ]
         .iter()
         .any(|code| code.code == self.code.code)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_invalid_secret_is_retried() {
+        for (name, is_retryable) in [("secret", true), ("secret_size", false), ("timeout", false)] {
+            let error = SinkError::option(name, "invalid").retrying_secrets(["secret"].into_iter());
+            assert_eq!(error.is_retryable(), is_retryable, "{name}");
+        }
     }
 }

@@ -11,6 +11,7 @@
 //! - A committed file stays staged until it is published.
 //! - Old manifests are removed, so a stale writer can create one of their numbers again. A writer
 //!   therefore publishes only if its manifest is the latest one after it was created.
+//! - The recent manifests have consecutive numbers. A missing one shows that the target was emptied or restored.
 
 use std::sync::Arc;
 
@@ -31,9 +32,13 @@ use super::{
     layout::{self, MANIFESTS, STAGED},
     store::{CONCURRENCY, Store},
 };
+use crate::sink::Repairs;
 
 /// The number of manifests that are kept. One S3 request lists them all.
 pub(super) const MANIFESTS_KEPT: u64 = 100;
+
+/// The number of recent manifests that must exist. The rest of those kept may be removed by a newer writer during a listing.
+const MANIFESTS_CHECKED: u64 = 90;
 
 /// How often a claim is attempted while another writer keeps committing.
 const CLAIM_ATTEMPTS_MAX: usize = 20;
@@ -46,6 +51,9 @@ struct Manifest {
     id: String,
     /// The final paths. Empty in a claim.
     files: Vec<String>,
+    /// The number of the claim that last found a manifest missing. Older manifests need not exist.
+    #[serde(default)]
+    first: u64,
 }
 
 /// A file to commit. The commit chooses its name.
@@ -61,6 +69,8 @@ pub(super) struct Committer {
     writer: Writer,
     /// The number of the latest manifest.
     number: u64,
+    /// See [`Manifest::first`].
+    first: u64,
     position: Option<Checkpoint>,
 }
 
@@ -115,8 +125,15 @@ async fn read_manifest(store: &dyn Store, number: u64) -> Result<Manifest, SinkE
     })
 }
 
-async fn latest(store: &dyn Store) -> Result<Option<(u64, Manifest)>, SinkError> {
-    match manifest_numbers(store).await?.into_iter().max() {
+/// Returns a recent manifest that is missing from a listing.
+fn lost_manifest(numbers: &[u64], first: u64) -> Option<u64> {
+    let latest = *numbers.iter().max()?;
+    let start = latest.saturating_sub(MANIFESTS_CHECKED).max(first).max(1);
+    (start..latest).find(|it| !numbers.contains(it))
+}
+
+async fn latest(store: &dyn Store, numbers: &[u64]) -> Result<Option<(u64, Manifest)>, SinkError> {
+    match numbers.iter().copied().max() {
         Some(number) => Ok(Some((number, read_manifest(store, number).await?))),
         None => Ok(None),
     }
@@ -124,7 +141,7 @@ async fn latest(store: &dyn Store) -> Result<Option<(u64, Manifest)>, SinkError>
 
 /// Fails if the target belongs to another sink. Writes nothing.
 pub(super) async fn check_owner(store: &dyn Store, writer: &Writer) -> Result<(), SinkError> {
-    let latest = latest(store).await?;
+    let latest = latest(store, &manifest_numbers(store).await?).await?;
     match writer.resume(latest.as_ref().map(|(_, manifest)| &manifest.stamp)) {
         // A running instance of the same sink is no obstacle, whatever its epoch.
         Err(error) if error.code.code != sink::FENCED.code => Err(error),
@@ -151,19 +168,36 @@ async fn recover(store: &dyn Store, manifest: &Manifest) -> Result<(), SinkError
 
 impl Committer {
     /// Completes the latest commit, fences earlier writers with an empty manifest, and removes the
-    /// files that they left staged.
-    pub(super) async fn claim(store: Arc<dyn Store>, writer: Writer) -> Result<Self, SinkError> {
+    /// files that they left staged. Requests a resync if manifests have disappeared.
+    pub(super) async fn claim(
+        store: Arc<dyn Store>,
+        writer: Writer,
+        repairs: &dyn Repairs,
+    ) -> Result<Self, SinkError> {
         store.prepare().await?;
         let mut this = Self {
             store,
             writer,
             number: 0,
+            first: 0,
             position: None,
         };
         for _ in 0..CLAIM_ATTEMPTS_MAX {
-            if let Some((number, manifest)) = latest(this.store.as_ref()).await? {
+            let numbers = manifest_numbers(this.store()).await?;
+            if let Some((number, manifest)) = latest(this.store(), &numbers).await? {
                 this.position = this.writer.resume(Some(&manifest.stamp))?;
-                this.number = number;
+                (this.number, this.first) = (number, manifest.first);
+                if lost_manifest(&numbers, this.first).is_some() {
+                    if let Some(position) = this.position {
+                        repairs
+                            .request_all(
+                                "files were removed from the target's directory _pgcapture",
+                                position.lsn,
+                            )
+                            .await?;
+                    }
+                    this.first = number + 1;
+                }
                 recover(this.store.as_ref(), &manifest).await?;
             }
             let claim = this.next_manifest(this.position, &[]);
@@ -192,7 +226,6 @@ impl Committer {
         files: &[NewFile],
         position: Option<Checkpoint>,
     ) -> Result<(), SinkError> {
-        self.check_not_restored().await?;
         let position = position.max(self.position);
         let manifest = &self.next_manifest(position, files);
         let store = Arc::clone(&self.store);
@@ -227,25 +260,13 @@ impl Committer {
         self.unstage(manifest).await
     }
 
-    /// The next manifest would hide that the target has lost commits, which a new claim finds.
-    async fn check_not_restored(&self) -> Result<(), SinkError> {
-        let latest = manifest_numbers(self.store()).await?.into_iter().max();
-        if latest >= Some(self.number) {
-            return Ok(());
-        }
-        let message = format!(
-            "the target has lost {}; it was emptied or restored",
-            layout::manifest(self.number)
-        );
-        Err(SinkError::new(&sink::UNAVAILABLE, message))
-    }
-
     fn next_manifest(&self, position: Option<Checkpoint>, files: &[NewFile]) -> Manifest {
         let id = layout::unique_stem(self.number + 1);
         let path = |file: &NewFile| format!("{}/{id}.{}", file.directory, file.extension);
         Manifest {
             stamp: self.writer.stamp(position),
             files: files.iter().map(path).collect(),
+            first: self.first,
             id,
         }
     }
@@ -269,6 +290,12 @@ impl Committer {
         let numbers = manifest_numbers(store).await?;
         if numbers.iter().any(|other| *other > number) {
             return Ok(false);
+        }
+        let own = (!numbers.contains(&number)).then_some(number);
+        if let Some(lost) = own.or_else(|| lost_manifest(&numbers, self.first)) {
+            let path = layout::manifest(lost);
+            let message = format!("the target has lost {path}; it was emptied or restored");
+            return Err(SinkError::new(&sink::UNAVAILABLE, message));
         }
         for old in numbers {
             if number - old >= MANIFESTS_KEPT {

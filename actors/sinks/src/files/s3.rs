@@ -5,10 +5,8 @@ use std::{error::Error, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use object_store::{
-    ClientOptions, ObjectStore as _, ObjectStoreExt as _, PutMode, RetryConfig,
-    StaticCredentialProvider,
+    ObjectStore as _, ObjectStoreExt as _, PutMode, RetryConfig, StaticCredentialProvider,
     aws::{AmazonS3, AmazonS3Builder, AwsCredential},
-    client::{HttpClient, HttpConnector},
     path::Path,
 };
 use pgcapture_engine::{
@@ -19,6 +17,7 @@ use tokio::sync::mpsc;
 
 use super::{
     layout, multipart,
+    s3_transport::Transport,
     store::{OPERATION_TIMEOUT, Store},
 };
 use crate::{http, sink::Target};
@@ -42,16 +41,6 @@ pub(super) struct Bucket {
     client: AmazonS3,
     name: String,
     prefix: Path,
-}
-
-/// Gives `object_store` the sinks' HTTP client, which follows no redirect and uses no proxy.
-#[derive(Debug)]
-struct FixedClient(reqwest::Client);
-
-impl HttpConnector for FixedClient {
-    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(self.0.clone()))
-    }
 }
 
 fn is_host_label(text: &str) -> bool {
@@ -141,7 +130,7 @@ impl Bucket {
             .with_bucket_name(name)
             .with_region(region.as_deref().unwrap_or(DEFAULT_REGION))
             .with_credentials(Arc::new(credentials))
-            .with_http_connector(FixedClient(http))
+            .with_http_connector(Transport(http))
             // Hashing a whole file for the signature would block the async runtime.
             .with_unsigned_payload(true)
             .with_disable_bulk_delete(true)
@@ -182,7 +171,8 @@ impl Bucket {
             (507, _) | (_, "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded") => {
                 (&sink::TARGET_FULL, "")
             }
-            (401 | 403, _) | (_, "ExpiredToken" | "InvalidToken") => (
+            (_, "RequestTimeTooSkewed") => (&sink::DENIED, "; synchronize this node's clock"),
+            (401 | 403, _) | (_, "AccessDenied" | "ExpiredToken" | "InvalidToken") => (
                 &sink::DENIED,
                 "; check the keys, and their permission to list, get, put and delete objects",
             ),
@@ -271,12 +261,7 @@ impl Store for Bucket {
 
     async fn copy(&self, from: &str, to: &str) -> Result<(), SinkError> {
         let copied = self.client.copy(&self.key(from), &self.key(to)).await;
-        copied.map_err(|error| self.error("copy to", to, &error))?;
-        // CopyObject can fail after it has sent status 200, which the client detects only for some errors.
-        let found = self.client.head(&self.key(to)).await;
-        found
-            .map(drop)
-            .map_err(|error| self.error("find the copy", to, &error))
+        copied.map_err(|error| self.error("copy to", to, &error))
     }
 
     async fn remove(&self, path: &str) -> Result<(), SinkError> {

@@ -87,6 +87,10 @@ impl Repairs for Requests {
             .await
     }
 
+    async fn request_all(&self, reason: &str, after: Lsn) -> Result<(), SinkError> {
+        self.add(vec![self.request(None, reason, after)]).await
+    }
+
     fn is_pending(&self, table: &TableName, reason: &str) -> bool {
         self.host.progress().is_pending(table, reason)
     }
@@ -98,6 +102,10 @@ struct NoRepairs;
 #[async_trait]
 impl Repairs for NoRepairs {
     async fn request(&self, _: &TableName, _: &str, _: Lsn) -> Result<(), SinkError> {
+        Ok(())
+    }
+
+    async fn request_all(&self, _: &str, _: Lsn) -> Result<(), SinkError> {
         Ok(())
     }
 
@@ -151,7 +159,9 @@ impl TargetWriter {
         if progress.has_opened {
             self.definition.end_takeover();
         }
-        let connector = self.definition.connector(self.host.as_ref()).await?;
+        let connector = self.definition.connector(self.host.as_ref()).await;
+        let connector =
+            connector.map_err(|it| it.retrying_secrets(self.definition.secret_options()))?;
         let opened = connector
             .open(Arc::clone(&self.requests) as Arc<dyn Repairs>)
             .await?;
@@ -159,9 +169,7 @@ impl TargetWriter {
         progress.written = progress.written.max(self.stored);
         if let Some(reason) = progress.loss(opened.position) {
             let after = progress.written.unwrap_or_default().lsn;
-            self.requests
-                .add(vec![self.requests.request(None, reason, after)])
-                .await?;
+            self.requests.request_all(reason, after).await?;
         }
         if !is_saved {
             // A takeover must also cover the dead letters, which are otherwise opened on demand.
@@ -204,10 +212,9 @@ impl TargetWriter {
         };
         if had_key {
             let after = self.stored.unwrap_or_default().lsn;
-            let request = self
-                .requests
-                .request(None, "the mask key has changed", after);
-            self.requests.add(vec![request]).await?;
+            self.requests
+                .request_all("the mask key has changed", after)
+                .await?;
         }
         self.host.save(changes).await
     }

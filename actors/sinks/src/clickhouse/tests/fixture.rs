@@ -47,6 +47,10 @@ impl Repairs for Resyncs {
         Ok(())
     }
 
+    async fn request_all(&self, reason: &str, _: Lsn) -> Result<(), SinkError> {
+        panic!("unexpected resync of all tables: {reason}")
+    }
+
     fn is_pending(&self, _: &TableName, _: &str) -> bool {
         self.is_pending.load(Ordering::Relaxed)
     }

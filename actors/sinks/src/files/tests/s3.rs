@@ -117,19 +117,41 @@ async fn unsuitable_servers_are_refused_without_quoting_them() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_copy_that_fails_after_status_200_is_an_error() -> Result<()> {
-    let router = Router::new().fallback(async |method: Method| match method {
-        Method::PUT => (StatusCode::OK, "<Error><Code>AccessDenied</Code></Error>"),
-        _ => (StatusCode::NOT_FOUND, ""),
-    });
+async fn status_200_alone_is_neither_a_listing_nor_a_copy() -> Result<()> {
+    for (body, expected) in [
+        (
+            "<Error><Code>AccessDenied</Code><Request>TOKEN</Request></Error>",
+            "PGC-K06",
+        ),
+        ("<html><body>TOKEN</body></html>", "PGC-K05"),
+    ] {
+        let router = Router::new().fallback(async move || body);
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let endpoint = format!("http://{}", listener.local_addr()?);
+        let store = Files::new(target(&endpoint, "s3://lake"))?.store;
+        let requests = async {
+            let copied = store.copy("staged", "published").await;
+            [copied.unwrap_err(), store.list("staged").await.unwrap_err()]
+        };
+        let errors = tokio::select! {
+            errors = requests => errors,
+            ended = axum::serve(listener, router).into_future() => panic!("{ended:?}"),
+        };
+        for error in errors {
+            assert_eq!(error.code.code, expected, "{error}");
+            assert!(!error.message.contains("TOKEN"), "{error}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_listing_without_a_response_fails_long_before_an_upload_would() -> Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let endpoint = format!("http://{}", listener.local_addr()?);
     let store = Files::new(target(&endpoint, "s3://lake"))?.store;
-    let error = tokio::select! {
-        result = store.copy("staged", "published") => result.unwrap_err(),
-        ended = axum::serve(listener, router).into_future() => panic!("{ended:?}"),
-    };
-    assert!(error.message.contains("find the copy"), "{error}");
+    let listed = timeout(Duration::from_mins(2), store.list("staged")).await?;
+    assert_eq!(code(listed), "PGC-K05");
     Ok(())
 }
 
