@@ -1,7 +1,7 @@
 //! `pgcapture source ddl install|remove`: manages the event triggers that capture a source's DDL.
 
 use clap::{Args, Subcommand, ValueEnum};
-use pgcapture_proto::admin::v1::SetDdlCaptureRequest;
+use pgcapture_proto::admin::v1::{ListReplicasRequest, SetDdlCaptureRequest};
 
 use crate::{Failure, Global, connect, show::output};
 
@@ -59,6 +59,10 @@ pub(super) async fn run(global: &Global, command: DdlCommand) -> Result<(), Fail
         dry_run: args.print,
     };
     let name = request.name.clone();
+    let replicas = match args.print {
+        true => Vec::new(),
+        false => logical_replicas(global, &name).await?,
+    };
     let mut client = connect::admin(global).await?;
     let sql = client.set_ddl_capture(request).await?.into_inner().sql;
     if args.print {
@@ -74,7 +78,29 @@ pub(super) async fn run(global: &Global, command: DdlCommand) -> Result<(), Fail
             (false, true) => "nothing to do: DDL capture is already disabled\n".to_owned(),
         });
     }
+    for replica in replicas.iter().filter(|_| !sql.is_empty()) {
+        output::stderr(&match captured {
+            true => format!(
+                "warning: replica {replica} lacks any DDL that ran while it was not captured; check with: pgcapture \
+                 replica verify {replica}\n"
+            ),
+            false => format!(
+                "warning: replica {replica} no longer receives DDL; run each statement there too\n"
+            ),
+        });
+    }
     Ok(())
+}
+
+async fn logical_replicas(global: &Global, source: &str) -> Result<Vec<String>, Failure> {
+    let source = source.to_owned();
+    let mut client = connect::replicas(global).await?;
+    let response = client.list_replicas(ListReplicasRequest { source }).await?;
+    let replicas = response.into_inner().replicas.into_iter();
+    let definitions = replicas
+        .filter(|it| it.follower.is_some())
+        .filter_map(|it| it.definition);
+    Ok(definitions.map(|it| it.name).collect())
 }
 
 /// Formats the statements as a psql script with a single transaction.

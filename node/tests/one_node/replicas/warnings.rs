@@ -43,5 +43,11 @@ async fn an_unlogged_table_a_partition_identity_and_a_disabled_trigger_are_repor
         .await?;
     until_warnings(&["PGC-S87"]).await?;
     node.run("source ddl install shop").await?;
-    until_warnings(&[]).await.map(drop)
+    until_warnings(&[]).await?;
+
+    node.run(
+        "source ddl remove shop # no longer receives DDL\nsource ddl install shop # replica verify",
+    )
+    .await
+    .map(drop)
 }
