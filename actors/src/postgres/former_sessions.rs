@@ -29,3 +29,15 @@ pub async fn terminate(config: &Config, owner: SessionOwner) -> Result<usize, Pg
     }
     Ok(former.len())
 }
+
+/// Returns whether another session of our role works for the same job and epoch as this one.
+pub(super) async fn has_same_owner(
+    connection: &mut Connection,
+    backend_pid: i32,
+) -> Result<bool, PgError> {
+    let sql = "SELECT count(DISTINCT pid) = 2 FROM pg_locks JOIN pg_stat_activity USING (pid) \
+         WHERE locktype = 'advisory' AND mode = 'ShareLock' AND objsubid = 2 AND usename = session_user \
+         AND pid IN ($1, pg_backend_pid()) GROUP BY classid, objid ORDER BY 1 DESC LIMIT 1";
+    let found: Vec<bool> = connection.query_column(sql, &[&backend_pid]).await?;
+    Ok(found == [true])
+}

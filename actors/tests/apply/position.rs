@@ -6,8 +6,9 @@ use pgcapture_actors::postgres::{
     apply::position::{self, Position, PositionError},
 };
 use pgcapture_engine::{
-    checkpoint::Checkpoint,
+    checkpoint::{Checkpoint, Epoch},
     lsn::{Lsn, PgTime},
+    slot::fence::SessionOwner,
 };
 use pgcapture_harness::Server;
 
@@ -86,4 +87,31 @@ async fn only_one_applier_can_lock_a_database() {
     assert_eq!(holder, format!("process {backend_pid} (\"first\")"));
     second.terminate_sessions(&[backend_pid]).await.unwrap();
     position::lock(&mut second).await.unwrap();
+}
+
+#[tokio::test]
+async fn only_an_abandoned_session_of_the_same_job_and_epoch_loses_the_lock() {
+    let server = Server::start().await.unwrap();
+    let open = async |job, epoch| {
+        connect(
+            &server
+                .config("postgres")
+                .with_owner(SessionOwner::new(job, Epoch(epoch))),
+        )
+        .await
+    };
+    let mut abandoned = open("r1", 2).await;
+    position::lock(&mut abandoned).await.unwrap();
+    for mut other in [
+        open("r1", 1).await,
+        open("r2", 2).await,
+        session(&server).await,
+    ] {
+        let held = position::reclaim_lock(&mut other, None).await;
+        assert!(matches!(held, Err(PositionError::Held { .. })), "{held:?}");
+    }
+    position::reclaim_lock(&mut open("r1", 2).await, None)
+        .await
+        .unwrap();
+    assert!(abandoned.batch_execute("SELECT").await.is_err());
 }

@@ -14,7 +14,7 @@ use pgcapture_engine::{
     lsn::{Lsn, PgTime},
 };
 
-use crate::postgres::{Connection, PgError, quote_literal};
+use crate::postgres::{Connection, PgError, former_sessions::has_same_owner, quote_literal};
 
 /// Advisory lock key, shared with the Go implementation.
 const LOCK_KEY: &str = "('x' || md5(current_database()))::bit(64)::bigint";
@@ -118,6 +118,27 @@ pub async fn lock(connection: &mut Connection) -> Result<(), PositionError> {
         },
         backend_pid: backend_pid.unwrap_or(0),
     })
+}
+
+/// Like [`lock`], but terminates a holder that this node has abandoned: the process `former`, or a session of the same job and
+/// epoch. The server may not have noticed that their connections were lost.
+///
+/// # Errors
+///
+/// [`PositionError::Held`] if any other session holds the lock.
+pub async fn reclaim_lock(
+    connection: &mut Connection,
+    former: Option<i32>,
+) -> Result<(), PositionError> {
+    let locked = lock(connection).await;
+    let Err(PositionError::Held { backend_pid, .. }) = locked else {
+        return locked;
+    };
+    if former != Some(backend_pid) && !has_same_owner(connection, backend_pid).await? {
+        return locked;
+    }
+    connection.terminate_sessions(&[backend_pid]).await?;
+    lock(connection).await
 }
 
 /// Creates the `pgcapture` schema and the position table if they are missing. The caller must hold

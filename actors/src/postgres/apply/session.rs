@@ -124,13 +124,7 @@ impl Session {
         let config = config.clone().with_application_name(name).on_primary();
         let mut connection = Connection::connect(&config, Replication::Off).await?;
         connection.enable_disconnect_check().await?;
-        match position::lock(&mut connection).await {
-            Err(PositionError::Held { backend_pid, .. }) if Some(backend_pid) == former => {
-                connection.terminate_sessions(&[backend_pid]).await?;
-                position::lock(&mut connection).await?;
-            }
-            result => result?,
-        }
+        position::reclaim_lock(&mut connection, former).await?;
         position::prepare(&mut connection).await?;
         let found = connection.query_one(CHANGED_SETTINGS, &[]).await?;
         let mut session = Self {

@@ -91,7 +91,7 @@ impl Target {
     pub async fn open(config: &Config) -> Result<Self, CopyError> {
         let mut connection = connect(config).await?;
         let doing = "take the database's apply lock";
-        match position::lock(&mut connection).await {
+        match position::reclaim_lock(&mut connection, None).await {
             Ok(()) => {}
             Err(PositionError::Postgres(error)) => return Err(CopyError::on_target(doing)(error)),
             Err(held @ PositionError::Held { .. }) => {

@@ -30,8 +30,12 @@ pub(crate) async fn terminate_former_sessions(
         }
         Ok(())
     };
+    let mut reported = None;
     let report = |error: SourceError| {
-        tracing::warn!(job, %error, "cannot terminate the sessions of a previous node; retrying");
+        let code = error.error_code().code;
+        if reported.replace(code) != Some(code) {
+            tracing::warn!(job, code, %error, "cannot terminate the sessions of a previous node; retrying");
+        }
     };
     retry(BACKOFF, attempt, report).await;
 }
