@@ -22,6 +22,9 @@ pub struct UpgradeView {
 /// The most recent switchover of an upgrade.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct SwitchoverView {
+    /// Identifies the switchover.
+    #[serde(skip)]
+    pub began_at: i64,
     pub kind: String,
     pub phase: String,
     pub downtime_seconds: Option<f64>,
@@ -57,6 +60,7 @@ impl From<Switchover> for SwitchoverView {
             seconds: step.took_micros.map(seconds),
         });
         Self {
+            began_at: reported.began_at,
             kind: reported.kind,
             phase: reported.phase,
             downtime_seconds: reported.downtime_micros.map(seconds),

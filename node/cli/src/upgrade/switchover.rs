@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use pgcapture_api::upgrade::UpgradeView;
 use pgcapture_config::units::Span;
-use pgcapture_engine::cluster::SwitchoverKind;
+use pgcapture_engine::{cluster::SwitchoverKind, codes::upgrade::WRONG_STATE};
 use pgcapture_proto::admin::v1::{BeginSwitchoverRequest, UpgradeRequest};
 use tokio::time::{Instant, sleep};
 
@@ -70,8 +70,9 @@ pub(super) async fn run(
     };
     let mut client = connect::upgrades(global).await?;
     let mut interrupt = Interrupt::listen()?;
-    client.begin_switchover(request).await?;
-    let mut ended = Box::pin(watch(global, &which));
+    let begun = client.begin_switchover(request).await?.into_inner();
+    let began_at = begun.switchover.map(|it| it.began_at);
+    let mut ended = Box::pin(watch(global, &which, began_at));
     let upgrade = tokio::select! {
         upgrade = &mut ended => upgrade?,
         () = interrupt.recv() => {
@@ -87,11 +88,32 @@ pub(super) async fn run(
     failure(&upgrade).map_or(Ok(()), Err)
 }
 
+/// Only the latest switchover is stored, so the result of an earlier one is unknown.
+fn replaced(which: &UpgradeRequest) -> Failure {
+    Failure {
+        exit: 1,
+        code: WRONG_STATE.code.to_owned(),
+        text: "the result of this switchover is unknown, because another one has started since"
+            .to_owned(),
+        next: format!(
+            "see which database accepts writes with: pgcapture upgrade status {}",
+            which.source
+        ),
+    }
+}
+
 /// Prints each step as it completes, until the switchover ends.
-async fn watch(global: &Global, which: &UpgradeRequest) -> Result<UpgradeView, Failure> {
+async fn watch(
+    global: &Global,
+    which: &UpgradeRequest,
+    began_at: Option<i64>,
+) -> Result<UpgradeView, Failure> {
     let (mut seen_at, mut printed) = (Instant::now(), Vec::new());
     loop {
         match fetch_upgrade(global, which).await {
+            Ok(upgrade) if upgrade.switchover.as_ref().map(|it| it.began_at) != began_at => {
+                return Err(replaced(which));
+            }
             Ok(upgrade) => {
                 seen_at = Instant::now();
                 let lines = progress_lines(&upgrade);
