@@ -21,8 +21,10 @@
 
 pub mod change;
 pub mod change_parser;
+pub mod fence;
 pub mod former_source;
 pub mod initial_copy;
+pub mod late_refreshes;
 pub mod refresh_order;
 pub mod schema;
 pub mod upgrade;

@@ -1,8 +1,10 @@
 //! Cluster health: runs the health checks and summarizes the results.
 
+use std::time::Duration;
+
 use pgcapture_config::{
     check::{Check, CheckSeverity},
-    units::human_bytes,
+    units::{human_bytes, human_duration},
 };
 use pgcapture_engine::{cluster::membership::VOTERS_MAX, codes};
 use pgcapture_proto::admin::v1::{
@@ -16,6 +18,10 @@ use crate::{
     consumer::ConsumerView, diagnostic::DiagnosticView, replica::ReplicaView, sink::SinkView,
     source::name_of,
 };
+
+const REPLICA_LAG_MAX: Duration = Duration::from_mins(1);
+/// Exceeds the longest `flush_interval`.
+const SINK_LAG_MAX: Duration = Duration::from_mins(16);
 
 /// Summary counts, problems and warnings of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
@@ -70,6 +76,7 @@ impl HealthView {
             checks.extend(check_overtaken_job(&consumer, replicas, sinks));
         }
         checks.extend(replicas.iter().filter_map(check_replica));
+        checks.extend(replicas.iter().filter_map(check_replica_lag));
         checks.extend(sinks.iter().flat_map(check_sink));
         let running = sinks.iter().filter(|it| it.state == SinkState::Running);
         let (errors, warnings): (Vec<_>, Vec<_>) = checks.iter().partition(|it| it.is_error());
@@ -138,7 +145,25 @@ fn check_sink(sink: &SinkView) -> Vec<Check> {
         let name = format!("sink {} is starting", sink.name);
         checks.push(Check::named(CheckSeverity::Warning, name));
     }
+    let lag = sink
+        .lag_seconds
+        .filter(|_| sink.state == SinkState::Running);
+    checks.extend(lag.and_then(|lag| check_lag(&format!("sink {}", sink.name), lag, SINK_LAG_MAX)));
     checks
+}
+
+/// A database that has stopped responding, or a lock in it, causes no error.
+fn check_replica_lag(replica: &ReplicaView) -> Option<Check> {
+    let job = (replica.state == "following").then(|| format!("replica {}", replica.name))?;
+    check_lag(&job, replica.lag_seconds, REPLICA_LAG_MAX)
+}
+
+fn check_lag(job: &str, seconds: f64, lag_max: Duration) -> Option<Check> {
+    let lag = Duration::try_from_secs_f64(seconds)
+        .ok()
+        .filter(|it| *it > lag_max)?;
+    let name = format!("{job} lags by {}", human_duration(lag));
+    Some(Check::named(CheckSeverity::Warning, name).next("pgcapture lag"))
 }
 
 /// A logical replica that stops falls behind. An unusable dump source only delays dumps.
@@ -285,8 +310,12 @@ fn check_source(source: &Source) -> Vec<Check> {
 pub(crate) fn source_warnings(source: &Source) -> Vec<Check> {
     let warnings = source.status.iter().flat_map(|it| &it.warnings);
     let checks = warnings.map(|it| {
-        // The source streams, but the broker may remove changes that a consumer still needs.
-        let severity = match it.code == codes::pulsar::SUBSCRIPTION_FAILED.code {
+        // The source streams, but the broker may remove changes that a consumer still needs, or the application cannot write.
+        let errors = [
+            codes::pulsar::SUBSCRIPTION_FAILED.code,
+            codes::upgrade::WRITES_BLOCKED.code,
+        ];
+        let severity = match errors.contains(&it.code.as_str()) {
             true => CheckSeverity::Error,
             false => CheckSeverity::Warning,
         };
@@ -461,6 +490,26 @@ mod tests {
             };
             let check = check_replica(&replica.into());
             assert_eq!(check.map(|it| it.severity), severity, "{state}");
+        }
+    }
+
+    #[test]
+    fn a_following_replica_is_reported_only_if_it_lags() {
+        for (state, lag_seconds, is_reported) in [
+            ("following", 59.0, false),
+            ("following", 61.0, true),
+            ("copying", 61.0, false),
+        ] {
+            let replica = ReplicaView {
+                state: state.to_owned(),
+                lag_seconds,
+                ..Replica::default().into()
+            };
+            assert_eq!(
+                check_replica_lag(&replica).is_some(),
+                is_reported,
+                "{state} {lag_seconds}"
+            );
         }
     }
 

@@ -16,6 +16,7 @@ mod opening;
 mod operations;
 mod outdated;
 mod pool;
+mod rechecks;
 mod schemas;
 mod start;
 mod trial;
@@ -34,7 +35,7 @@ use pgcapture_actors::{
 };
 use pgcapture_config::config::Config;
 use pgcapture_engine::{
-    apply::schema::Difference,
+    apply::{late_refreshes::ViewFiles, schema::Difference},
     cluster::{
         Command, Follower, OperatorMessage, Pooler, Source, State, Switchover, SwitchoverStep,
         Upgrade, UpgradeCommand,
@@ -195,6 +196,8 @@ struct Sides {
     compared: Option<(String, String)>,
     /// The differences that were last found while the source's catalog was changing.
     differed: Vec<Difference>,
+    /// The source's materialized views before the replica's were refreshed.
+    views: ViewFiles,
 }
 
 impl Run {
@@ -215,6 +218,21 @@ fn wrong_state(text: impl Into<String>, next: impl Into<String>) -> SourceError 
         text: text.into(),
         next: next.into(),
     }
+}
+
+fn is_connection_error(code: &str) -> bool {
+    use pgcapture_engine::codes::source::{CONNECTION_LOST, UNREACHABLE};
+    [UNREACHABLE.code, CONNECTION_LOST.code].contains(&code)
+}
+
+/// The advice for a failed connection is meant for the agent, which reconnects automatically.
+fn abort_reason(error: &SourceError) -> OperatorMessage {
+    let mut reason = remark(error);
+    if is_connection_error(&reason.code) {
+        "check that the source's node can reach both databases, then run the command again"
+            .clone_into(&mut reason.next);
+    }
+    reason
 }
 
 fn remark(error: &SourceError) -> OperatorMessage {

@@ -1,7 +1,7 @@
 //! An upgrade in a cluster: another node lifts the fence, and consumers continue from the new
 //! database.
 
-use pgcapture_harness::{Result, Server};
+use pgcapture_harness::{Result, Server, Stop};
 
 use crate::support::clusters::{captured, take_in_order};
 
@@ -41,4 +41,39 @@ async fn a_cutover_survives_a_node_failure_and_a_lagging_consumer() -> Result<()
     let mut offline = cluster.node(other).capture("shop/away", &[]).await?;
     take_in_order(&mut offline, 1, 3).await?;
     old.until("SELECT count(*) FROM t", "3").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_owner_that_cannot_lift_the_fence_is_unhealthy_and_hands_the_source_over() -> Result<()>
+{
+    let (mut cluster, owner, other) = captured("").await?;
+    let new = Server::setup().newer().start().await?;
+    let start = format!("upgrade start shop --to {}", new.url("postgres"));
+    cluster.node(other).run(&start).await?;
+    // Creating the new slot blocks on this transaction while the source is fenced.
+    let holder = new.session("template1").await?;
+    holder.sql("BEGIN; SELECT pg_current_xact_id()").await?;
+    let cutover = cluster
+        .node(other)
+        .start("upgrade cutover shop --max-downtime 60s")?;
+    let waiting = "FROM pg_stat_activity WHERE wait_event = 'transactionid'";
+    new.until(&format!("SELECT count(*) {waiting}"), "1")
+        .await?;
+    cluster.server.stop(Stop::Immediate).await?;
+    new.sql(&format!("SELECT pg_terminate_backend(pid) {waiting}"))
+        .await?;
+    drop(holder);
+
+    let first = format!("n{}", owner + 1);
+    let node = cluster.node(other);
+    node.until("source show shop", |it| {
+        it["owner"] != first.as_str() && it.to_string().contains("PGC-U18")
+    })
+    .await?;
+    node.run("cluster health # 3: PGC-U18 … may still be blocked")
+        .await?;
+    cluster.server.start_again().await?;
+    cutover.until_output("aborted").await?;
+    cluster.server.sql("INSERT INTO t VALUES (1)").await?;
+    new.until("SELECT count(*) FROM t", "1").await
 }

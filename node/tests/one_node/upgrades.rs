@@ -3,6 +3,7 @@
 
 mod catalogs;
 mod complete;
+mod concurrent;
 mod contents;
 mod extension_tables;
 mod fence;

@@ -26,6 +26,45 @@ pub enum Route {
     Elsewhere,
 }
 
+impl Route {
+    /// `has_moved` is whether the switchover has made the other database the source.
+    #[must_use]
+    pub const fn ending(self, has_moved: bool) -> PoolEnding {
+        match (self, has_moved) {
+            (Self::Elsewhere, _) => PoolEnding::KeepPaused,
+            (Self::Unchanged, false) | (Self::Expected | Self::Unconfirmed, true) => {
+                PoolEnding::Resume
+            }
+            _ => PoolEnding::ResumeAndWarn,
+        }
+    }
+}
+
+/// The action on a paused pool at the end of a switchover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PoolEnding {
+    Resume,
+    /// The pool leads to the read-only database, where writes fail visibly.
+    ResumeAndWarn,
+    /// Writes would succeed in a database outside the upgrade.
+    KeepPaused,
+}
+
+impl PoolEnding {
+    #[must_use]
+    pub fn warning(self, target: &str) -> Option<String> {
+        match self {
+            Self::Resume => None,
+            Self::ResumeAndWarn => Some(format!(
+                "PgBouncer points to {target}, which is not the source"
+            )),
+            Self::KeepPaused => Some(format!(
+                "the pool stays paused, because PgBouncer points to {target}"
+            )),
+        }
+    }
+}
+
 /// The locations that are known before a switchover.
 #[derive(Clone, Debug)]
 pub struct Redirect {
@@ -79,6 +118,20 @@ mod tests {
         Location {
             database: database.to_owned(),
             addresses: addresses.split(',').map(str::to_owned).collect(),
+        }
+    }
+
+    #[test]
+    fn only_a_pool_that_leads_outside_the_upgrade_stays_paused() {
+        use PoolEnding::{KeepPaused, Resume, ResumeAndWarn};
+        for (route, after_abort, after_move) in [
+            (Route::Unchanged, Resume, ResumeAndWarn),
+            (Route::Expected, ResumeAndWarn, Resume),
+            (Route::Unconfirmed, ResumeAndWarn, Resume),
+            (Route::Elsewhere, KeepPaused, KeepPaused),
+        ] {
+            let endings = [false, true].map(|has_moved| route.ending(has_moved));
+            assert_eq!(endings, [after_abort, after_move], "{route:?}");
         }
     }
 

@@ -65,10 +65,14 @@ pub enum Topic {
     HiddenMappings,
     /// Subscriptions, and publications other than the source's.
     OtherReplication,
+    /// Publications for all tables that another slot may be reading. They also send pgcapture's tables.
+    ExposedPublications,
     /// The setting that makes the database read-only, if it is set.
     ReadOnly,
     /// Privileges that a switchover needs and the role lacks.
     MissingPrivileges,
+    /// Explains that a setting makes the login act as another role, if it does.
+    AssumedRole,
     /// Published tables whose replica identity has a generated column.
     GeneratedIdentities,
     /// The server's `major` version.
@@ -119,6 +123,14 @@ impl Inventory {
             differs.then(|| role.to_owned())
         });
         roles.collect()
+    }
+
+    fn missing_privileges(&self) -> Vec<String> {
+        let names = self.names(Topic::MissingPrivileges);
+        match names.is_empty() {
+            true => names,
+            false => [self.names(Topic::AssumedRole), names].concat(),
+        }
     }
 
     fn lossy_encodings(&self) -> Vec<String> {
@@ -191,8 +203,8 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         (left, "tables that are only partially captured", source.names(Topic::Filtered)),
         (left, "large objects owned by these roles", source.names(Topic::LargeObjects)),
         (left, "options of user mappings that the source's role may not read", source.names(Topic::HiddenMappings)),
-        (rights, "privileges that the role lacks in the source", source.names(Topic::MissingPrivileges)),
-        (rights, "privileges that the role lacks in the other database", other.names(Topic::MissingPrivileges)),
+        (rights, "privileges that the role lacks in the source", source.missing_privileges()),
+        (rights, "privileges that the role lacks in the other database", other.missing_privileges()),
         (fence, "the source is already read-only", source.names(Topic::ReadOnly)),
         (fence, "in the source", source.names(Topic::Unfenceable)),
         (fence, "in the other database", other.names(Topic::Unfenceable)),
@@ -220,6 +232,8 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         (stays, "unlogged tables, whose rows are not copied", source.names(Topic::Unlogged)),
         (stays, "changes to objects of PostgreSQL or of extensions, which you must repeat in the other database",
             lacking(Topic::CatalogChanges, Topic::CatalogChanges)),
+        (stays, "PostgreSQL subscribers of these publications stop unless they have pgcapture's tables; prepare them \
+                 first, as docs/upgrades.md shows", source.names(Topic::ExposedPublications)),
         (stays, "other logical slots, which are not copied", source.names(Topic::OtherSlots)),
         (stays, "other publications and subscriptions, which are not copied", lacking(Topic::OtherReplication, Topic::OtherReplication)),
     ];

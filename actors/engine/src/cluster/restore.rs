@@ -37,6 +37,7 @@ use super::{
     upgrade::UpgradeRejection,
 };
 use crate::{
+    apply::fence::is_source,
     checkpoint::{Checkpoint, Epoch},
     lsn::{Lsn, PgTime},
     slot::{
@@ -204,13 +205,12 @@ impl SourceRestore<'_> {
         Ok(())
     }
 
-    /// Decides which database of an upgrade is the source now. Only the source has the slot and
-    /// accepts writes, because a switchover lifts the fence after it has decided.
+    /// Decides which database of an upgrade is the source now.
     fn settle_upgrade(&mut self) -> Result<Option<UpgradeOutcome>, Rejection> {
         let Some(mut upgrade) = self.state.source_mut(self.name)?.upgrade.take() else {
             return Ok(None);
         };
-        let is_live = |it: &&DatabaseFindings| it.has_slot && !it.is_read_only;
+        let is_live = |it: &&DatabaseFindings| is_source(it.has_slot, it.is_read_only);
         let own = self.found.database.as_ref().filter(is_live);
         let peer = self.found.upgrade_peer.as_ref().filter(is_live);
         let replica = self.state.follower(&upgrade.replica)?.clone();

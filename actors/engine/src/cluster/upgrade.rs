@@ -72,6 +72,17 @@ pub struct Switchover {
 }
 
 impl Switchover {
+    /// A switchover that has blocked writes for longer than this makes the cluster unhealthy.
+    const OVERDUE_AFTER: Duration = Duration::from_secs(15);
+
+    /// Returns how long ago the source was fenced, if the switchover should have ended since.
+    #[must_use]
+    pub fn overdue_for(&self, now: PgTime) -> Option<Duration> {
+        let fenced_at = self.fenced_at.filter(|_| self.phase != Phase::Ended)?;
+        let micros = u64::try_from(now.0.saturating_sub(fenced_at.0)).ok()?;
+        Some(Duration::from_micros(micros)).filter(|it| *it > Self::OVERDUE_AFTER)
+    }
+
     /// Returns whether the two databases have swapped roles.
     #[must_use]
     pub fn has_moved(&self) -> bool {

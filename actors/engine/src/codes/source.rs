@@ -124,8 +124,8 @@ pub const UNREACHABLE: ErrorCode = ErrorCode {
     text: "No host in the URL accepted a connection before the timeout. The slot retains WAL in the \
            meantime, so nothing is lost, but the source's disk fills up.",
     next: "Check the host, port and firewall, and that PostgreSQL listens on that address \
-           (listen_addresses). If an existing source's server has moved, run `pgcapture source set NAME \
-           --url URL`.",
+           (listen_addresses). If that server is an existing source's and has moved, run `pgcapture source set NAME \
+           --url URL`. If other nodes can reach it, move the source with `pgcapture slot move`.",
 };
 
 pub const LOGIN_REFUSED: ErrorCode = ErrorCode {

@@ -20,6 +20,7 @@ pub const ALL: &[&ErrorCode] = &[
     &NOT_COPIED,
     &TRIAL_INCOMPLETE,
     &NOT_FENCED,
+    &WRITES_BLOCKED,
 ];
 
 pub const UNKNOWN: ErrorCode = ErrorCode {
@@ -67,7 +68,8 @@ pub const DIFFERS: ErrorCode = ErrorCode {
     title: "the two databases differ",
     text: "No data is lost, but the application may behave differently. For example, text may sort in a \
            different order, a setting may have a different value, or an extension may be newer.",
-    next: "remove the difference before the cutover if you can, and test the application against the other database",
+    next: "remove the difference before the cutover if you can, and test the application against the other database. \
+           If a role was renamed, rename it on the other server too, instead of copying it",
 };
 
 pub const CANNOT_FENCE: ErrorCode = ErrorCode {
@@ -180,9 +182,17 @@ pub const TRIAL_INCOMPLETE: ErrorCode = ErrorCode {
 pub const NOT_FENCED: ErrorCode = ErrorCode {
     code: "PGC-U17",
     title: "the read-only database of an upgrade is not fully fenced",
-    text: "Its fence was removed, or a subscription or a role's setting bypasses it. Writes to that database never \
+    text: "Its fence was removed or cannot be checked, or a subscription or a role's setting bypasses it. Writes to that database never \
            reach the source, and a repair deletes them. Replication continues meanwhile.",
     next: "remove the cause that the message names, then verify the replica and save any rows that only it has. To restore \
            a removed fence, terminate that database's sessions after this statement: \
            ALTER DATABASE NAME SET default_transaction_read_only = on;",
+};
+
+pub const WRITES_BLOCKED: ErrorCode = ErrorCode {
+    code: "PGC-U18",
+    title: "a switchover may still be blocking writes",
+    text: "A switchover has fenced the source more than 15 seconds ago, and has not ended. If the node that runs it \
+           cannot reach the database whose fence it must lift, it hands the source to another node.",
+    next: "see the reason with `pgcapture upgrade status NAME`, and make the source's database reachable",
 };

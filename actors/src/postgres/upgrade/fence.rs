@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use pgcapture_engine::apply::fence::FenceState;
 use pgcapture_engine::codes::upgrade as codes;
 use tokio::time::{Instant, sleep};
 
@@ -133,6 +134,14 @@ impl Database {
     /// Describes each subscription and role setting whose writes the fence would not stop.
     pub async fn fence_bypasses(&mut self) -> Result<Vec<String>, PgError> {
         self.column(BYPASSES, &[]).await
+    }
+
+    pub async fn fence_state(&mut self, slot: &str) -> Result<FenceState, PgError> {
+        Ok(FenceState {
+            has_slot: self.has_slot(slot).await?,
+            is_read_only: self.is_fenced().await?,
+            bypasses: self.fence_bypasses().await?,
+        })
     }
 
     /// Makes the database read-only. On return, no application transaction can commit a change.

@@ -11,6 +11,7 @@ use crate::postgres::{
     Connection, Parameter, PgError, Replication,
     catalog::{STAND_IN_SUFFIX, oid_columns_sql, spare_members, with_spares},
     config::TargetSession,
+    ddl::exposed_publication,
 };
 
 /// The parameter that names the publication in the inventory queries.
@@ -21,6 +22,10 @@ const FENCE_PRIVILEGES: &str = "SELECT format('role %I does not own the database
      WHERE datname = current_database() AND NOT pg_has_role(datdba, 'USAGE') \
      UNION SELECT format('role %I is not in pg_signal_backend', current_user) \
      WHERE NOT pg_has_role('pg_signal_backend', 'USAGE')";
+
+const ASSUMED_ROLE: &str = "SELECT format('those of its login, because a setting makes it act as %I (to undo that: \
+     ALTER ROLE %I IN DATABASE %I SET role = none;)', current_user, session_user, current_database()) AS name \
+     WHERE current_user <> session_user";
 
 const OFFERED: &str = "SELECT 'type ' || typname AS name FROM pg_type WHERE typnamespace = 'pg_catalog'::regnamespace \
      UNION SELECT 'collation ' || collname FROM pg_collation WHERE collnamespace = 'pg_catalog'::regnamespace \
@@ -213,6 +218,7 @@ fn inventory_queries() -> Vec<(Topic, String)> {
         (Topic::ReadOnly, read_only),
         (Topic::Version, major.to_owned()),
         (Topic::MissingPrivileges, missing_privileges()),
+        (Topic::AssumedRole, ASSUMED_ROLE.to_owned()),
         (
             Topic::GeneratedIdentities,
             generated_identities(PUBLICATION),
@@ -298,6 +304,9 @@ impl Database {
             .await?;
         self.add_globals(&mut inventory).await?;
         self.add_server_settings(&mut inventory).await?;
+        if let Some(name) = exposed_publication(&mut self.connection, publication, slot).await? {
+            inventory.add(Topic::ExposedPublications, &name, "");
+        }
         if !self.is_replica_role {
             let what = "the role may not set session_replication_role";
             inventory.add(Topic::Unfenceable, what, "");

@@ -2,9 +2,12 @@
 //!
 //! The catalog does not record what a function with a string body reads. The locks of a refresh show it.
 
-use pgcapture_engine::apply::refresh_order::{Outcome, RefreshOrder};
+use pgcapture_engine::apply::{
+    late_refreshes::{ViewFile, ViewFiles},
+    refresh_order::{Outcome, RefreshOrder},
+};
 
-use super::database::Database;
+use super::database::{Database, NAME, RELATIONS};
 use crate::postgres::{
     PgError,
     copy::{MaterializedView, Refreshes, superuser_code},
@@ -26,6 +29,21 @@ pub struct FailedRefresh {
 }
 
 impl Database {
+    pub async fn view_files(&mut self) -> Result<ViewFiles, PgError> {
+        let sql = format!(
+            "SELECT {NAME} AS name, relfilenode, relispopulated FROM {RELATIONS} WHERE relkind = 'm'"
+        );
+        let mut views = ViewFiles::new();
+        for row in self.connection.query(&sql, &[]).await? {
+            let view = ViewFile {
+                file: row.get("relfilenode")?,
+                is_populated: row.get("relispopulated")?,
+            };
+            views.insert(row.get("name")?, view);
+        }
+        Ok(views)
+    }
+
     /// Refreshes the materialized views that are populated on the source, and returns those that
     /// fail. Leaves the others unpopulated.
     pub async fn refresh(&mut self, views: &Refreshes) -> Result<Vec<FailedRefresh>, PgError> {

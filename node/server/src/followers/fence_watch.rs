@@ -4,11 +4,12 @@ use std::{sync::Arc, time::Duration};
 
 use pgcapture_actors::{
     agent::Diagnostic,
+    causes::with_causes,
     consensus::Consensus,
     postgres::{Config, PgError, upgrade::Database},
 };
 use pgcapture_engine::{
-    apply::upgrade::listed,
+    apply::fence::{Breach, FenceState},
     cluster::{Follower, Upgrade},
     codes::upgrade::NOT_FENCED,
 };
@@ -21,6 +22,8 @@ use crate::sources::diagnostic;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Fewer consecutive failures are not reported, because they may be a restart of the database.
+const FAILURES_MAX: u8 = 3;
 
 /// Returns the upgrade that the replica belongs to, unless a switchover is changing its fences.
 fn settled_upgrade(consensus: &dyn Consensus, follower: &Follower) -> Option<Upgrade> {
@@ -32,29 +35,39 @@ fn settled_upgrade(consensus: &dyn Consensus, follower: &Follower) -> Option<Upg
     (is_current && upgrade.in_progress().is_none()).then(|| upgrade.clone())
 }
 
-async fn find_problem(
-    target: &Config,
-    url: &str,
-    slot: &str,
-) -> Result<Option<Diagnostic>, PgError> {
-    let mut database = Database::connect(target).await?;
+async fn inspect(target: &Config, slot: &str) -> Result<FenceState, PgError> {
+    let inspection = async { Database::connect(target).await?.fence_state(slot).await };
+    let waited = CHECK_TIMEOUT;
+    let state = timeout(waited, Box::pin(inspection)).await;
+    state.unwrap_or(Err(PgError::IdleTimeout { waited }))
+}
+
+fn describe(url: &str, breach: &Breach) -> Diagnostic {
     let problem = |reason: &str| {
         diagnostic(
             &NOT_FENCED,
             format!("{url} must be read-only, but {reason}"),
         )
     };
-    if database.is_fenced().await? {
-        let bypasses = database.fence_bypasses().await?;
-        return Ok((!bypasses.is_empty()).then(|| problem(&listed(&bypasses))));
-    }
-    Ok(Some(match database.has_slot(slot).await? {
-        false => problem("its setting default_transaction_read_only was removed"),
-        true => Diagnostic {
+    match breach {
+        Breach::Bypassed(writers) => problem(writers),
+        Breach::Removed => problem("its setting default_transaction_read_only was removed"),
+        Breach::IsSource => Diagnostic {
             next: "do not fence it; the cluster state may be older than the last switchover (docs/recovery.md)".to_owned(),
             ..problem("it has the source's slot and accepts writes")
         },
-    }))
+    }
+}
+
+fn describe_failure(url: &str, error: &PgError) -> Diagnostic {
+    let cause = with_causes(error);
+    Diagnostic {
+        next: error.next_step().to_owned(),
+        ..diagnostic(
+            &NOT_FENCED,
+            format!("cannot check that {url} is read-only: {cause}"),
+        )
+    }
 }
 
 /// Keeps `found` up to date. Never returns.
@@ -65,6 +78,7 @@ pub(super) async fn watch_fence(
     found: watch::Sender<Option<Diagnostic>>,
 ) {
     let replica = follower.name.as_str();
+    let mut failure_count = 0_u8;
     loop {
         sleep(CHECK_INTERVAL).await;
         let Some(upgrade) = settled_upgrade(&*consensus, &follower) else {
@@ -78,10 +92,15 @@ pub(super) async fn watch_fence(
             .get(&follower.source)
             .map(|it| it.slot.clone());
         let slot = slot.unwrap_or_default();
-        let check = Box::pin(find_problem(&target, &follower.url, &slot));
-        // The applier reports a database that cannot be reached.
-        let Ok(Ok(problem)) = timeout(CHECK_TIMEOUT, check).await else {
-            continue;
+        let state = inspect(&target, &slot).await;
+        failure_count = match state {
+            Ok(_) => 0,
+            Err(_) => failure_count.saturating_add(1),
+        };
+        let problem = match state {
+            Ok(state) => state.breach().map(|it| describe(&follower.url, &it)),
+            Err(_) if failure_count < FAILURES_MAX => continue,
+            Err(error) => Some(describe_failure(&follower.url, &error)),
         };
         if settled_upgrade(&*consensus, &follower) != Some(upgrade) {
             continue;

@@ -16,19 +16,24 @@ use pgcapture_actors::{
 };
 use pgcapture_config::{check::CheckSeverity, units::human_duration};
 use pgcapture_engine::{
-    apply::{pool_route::Redirect, upgrade::listed, verify::VerifyOptions},
+    apply::{late_refreshes::ViewFiles, pool_route::Redirect, verify::VerifyOptions},
     checkpoint::Checkpoint,
     cluster::{OperatorMessage, RoleSwap, SwitchoverKind, SwitchoverStep},
     codes::{
         self,
-        upgrade::{ABORTED, CANNOT_FENCE, TOO_SLOW, WRONG_STATE},
+        upgrade::{ABORTED, TOO_SLOW, WRONG_STATE},
     },
     lsn::Lsn,
     tables::coverage::TableSpec,
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Pair, Run, Sides, StartOptions, failure, journal::SwitchoverOptions, wrong_state};
+use super::{
+    Pair, Run, Sides, StartOptions, failure,
+    journal::SwitchoverOptions,
+    rechecks::{check_no_bypass, check_same_capture},
+    wrong_state,
+};
 use crate::{followers::FollowerState, sources::SourceError};
 
 /// Time for the replica to get close to the source while the source still accepts writes.
@@ -81,6 +86,10 @@ impl Run {
             let verify = Box::pin(self.verify(&mut sides));
             journal.step("compare their rows", verify).await?;
         }
+        sides.views = sides.from.view_files().await?;
+        // The replica must have every published table.
+        let wait = Box::pin(self.catch_up(&mut sides, limit));
+        journal.step("wait for the replica", wait).await?;
         let prepare = Box::pin(self.prepare(&mut sides, &capture, options));
         let mut exchange = journal.step("prepare them", prepare).await?;
         let console = match &self.switchover.pooler {
@@ -94,7 +103,8 @@ impl Run {
             // Preparing has changed both catalogs. After this comparison, the check during the
             // fence usually needs only their fingerprints.
             self.compare_live_schemas(&mut sides, options).await?;
-            self.catch_up(&mut sides, limit).await
+            self.catch_up(&mut sides, limit).await?;
+            self.recheck_globals(&mut sides).await
         });
         journal.step("catch up", catch_up).await?;
 
@@ -167,6 +177,7 @@ impl Run {
             to,
             compared: None,
             differed: Vec::new(),
+            views: ViewFiles::new(),
         };
         Ok((sides, capture))
     }
@@ -222,8 +233,6 @@ impl Run {
         capture: &Capture,
         options: SwitchoverOptions,
     ) -> Result<RoleSwap, SourceError> {
-        // The replica must have every published table.
-        self.catch_up(sides, options.downtime_max).await?;
         let Sides { pair, from, to, .. } = sides;
         let Pair {
             source, replica, ..
@@ -296,7 +305,9 @@ impl Run {
         };
         timeout(CATCH_UP_TIMEOUT, rounds).await.unwrap_or_else(|_| {
             let close = human_duration(close);
-            let text = format!("the replica still lags the source by more than {close}");
+            let text = format!(
+                "the replica still lags the source by more than {close}, a tenth of --max-downtime"
+            );
             Err(failure(&TOO_SLOW, text))
         })
     }
@@ -351,6 +362,7 @@ impl Run {
             }
         });
         journal.step("check the schemas again", schemas).await?;
+        self.recheck_views(sides).await?;
         let Sides { pair, from, to, .. } = sides;
         check_same_capture(from, &pair.source.publication, capture).await?;
         check_no_bypass(from).await?;
@@ -371,25 +383,4 @@ impl Run {
         }
         Ok((drained.checkpoint, slot_lsn))
     }
-}
-
-/// The checks before the fence can be hours old, because the row comparison follows them.
-async fn check_no_bypass(database: &mut Database) -> Result<(), SourceError> {
-    let bypasses = database.fence_bypasses().await?;
-    match bypasses.is_empty() {
-        true => Ok(()),
-        false => Err(failure(&CANNOT_FENCE, listed(&bypasses))),
-    }
-}
-
-async fn check_same_capture(
-    source: &mut Database,
-    publication: &str,
-    checked: &Capture,
-) -> Result<(), SourceError> {
-    if source.capture(publication).await? == *checked {
-        return Ok(());
-    }
-    let text = "tables were created, dropped or published during the switchover";
-    Err(failure(&ABORTED, text))
 }

@@ -5,15 +5,19 @@
 
 use std::time::Duration;
 
-use pgcapture_actors::postgres::{Config, PgError, upgrade::Database};
+use pgcapture_actors::postgres::{Config, upgrade::Database};
 use pgcapture_engine::{
     apply::upgrade::listed,
     cluster::{OperatorMessage, Source, UpgradeCommand},
     codes::upgrade::{LEFT_OVER, NOT_FENCED},
 };
-use tokio::time::timeout;
 
-use super::{Pair, Upgrades, failure, opening::try_cleanup, wrong_state};
+use super::{
+    Pair, Upgrades, failure,
+    opening::{try_cleanup, within},
+    outdated::Inspected,
+    wrong_state,
+};
 use crate::{
     followers::Followers,
     sources::{SourceError, is_same_address},
@@ -36,6 +40,28 @@ fn check_restored(unrestored: &[String]) -> Result<(), SourceError> {
     Err(failure(&LEFT_OVER, text))
 }
 
+/// Without the fence triggers, the writers that bypass the fence can change the other database again.
+fn bypass_warning(url: &str, other: &Inspected) -> Option<String> {
+    let text = match other {
+        Ok((_, state)) if state.bypasses.is_empty() => return None,
+        Ok((_, state)) => format!("will accept writes: {}", listed(&state.bypasses)),
+        Err(error) => format!("cannot be checked for writers that ignore its fence: {error}"),
+    };
+    Some(format!("{} {url} {text}", NOT_FENCED.code))
+}
+
+/// Fails if a long transaction would interrupt the cleanup of the other database, which cannot be
+/// repeated once the upgrade has ended.
+async fn check_unlocked(url: &str, mut other: Database) -> Result<(), SourceError> {
+    let holder = async { Ok(other.fence_lock_holder().await?) };
+    let Some(holder) = within(LOCK_CHECK_TIMEOUT, holder).await? else {
+        return Ok(());
+    };
+    let text = format!("the upgrade was not finished: in {url}, {holder}");
+    let next = "end that transaction or wait for it, then run the command again";
+    Err(wrong_state(text, next))
+}
+
 impl Upgrades {
     /// Ends an upgrade, keeping the current source. Returns the actions taken.
     ///
@@ -55,50 +81,16 @@ impl Upgrades {
             "remove the objects of the upgrade from both databases, and restore the replica identities that it changed"
                 .to_owned(),
         ];
-        self.check_no_unknown_switchover(&source.name).await?;
-        actions.extend(Box::pin(self.bypass_warning(pair)).await);
+        let other = Box::pin(self.check_direction(pair)).await?;
+        actions.extend(bypass_warning(&replica.url, &other));
         if !dry_run {
-            Box::pin(self.check_unlocked(pair)).await?;
+            // The cleanup itself reports a database that it cannot connect to.
+            if let Ok((other, _)) = other {
+                Box::pin(check_unlocked(&replica.url, other)).await?;
+            }
             actions.extend(lines(&Box::pin(self.end(pair)).await?));
         }
         Ok(actions)
-    }
-
-    /// Without the fence triggers, these writers can change the other database again.
-    async fn bypass_warning(&self, pair: &Pair) -> Option<String> {
-        let bypasses = async {
-            let config = self.followers.connection_of(&pair.replica)?;
-            Ok::<_, SourceError>(Database::connect(&config).await?.fence_bypasses().await?)
-        };
-        // The cleanup itself reports a database that it cannot connect to.
-        let bypasses = timeout(LOCK_CHECK_TIMEOUT, bypasses).await.ok()?.ok()?;
-        let (code, url) = (NOT_FENCED.code, &pair.replica.url);
-        (!bypasses.is_empty())
-            .then(|| format!("{code} {url} will accept writes: {}", listed(&bypasses)))
-    }
-
-    /// Fails if a long transaction would interrupt the cleanup of the other database, which cannot be
-    /// repeated once the upgrade has ended.
-    async fn check_unlocked(&self, pair: &Pair) -> Result<(), SourceError> {
-        let connect = async {
-            let config = self.followers.connection_of(&pair.replica)?;
-            Ok::<_, SourceError>(Database::connect(&config).await?)
-        };
-        // The cleanup itself reports a database that it cannot connect to.
-        let Ok(Ok(mut other)) = timeout(LOCK_CHECK_TIMEOUT, connect).await else {
-            return Ok(());
-        };
-        let holder = timeout(LOCK_CHECK_TIMEOUT, other.fence_lock_holder()).await;
-        let waited = LOCK_CHECK_TIMEOUT;
-        let Some(holder) = holder.unwrap_or(Err(PgError::IdleTimeout { waited }))? else {
-            return Ok(());
-        };
-        let text = format!(
-            "the upgrade was not finished: in {}, {holder}",
-            pair.replica.url
-        );
-        let next = "end that transaction or wait for it, then run the command again";
-        Err(wrong_state(text, next))
     }
 
     async fn end(&self, pair: &Pair) -> Result<Vec<OperatorMessage>, SourceError> {

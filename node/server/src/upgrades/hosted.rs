@@ -14,7 +14,7 @@ use pgcapture_engine::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Run, Upgrades, journal::Journal, remark};
+use super::{Run, Upgrades, abort_reason, journal::Journal};
 use crate::jobs::{JobKind, JobTable, Runner, Started};
 
 /// The switchovers of this node's sources, named after their sources.
@@ -120,7 +120,7 @@ impl Run {
         let kind = self.switchover.kind.as_str();
         tracing::info!(source = self.name, kind, "switchover started");
         let why = tokio::select! {
-            attempt = Box::pin(self.attempt(options)) => attempt.err().as_ref().map(remark),
+            attempt = Box::pin(self.attempt(options)) => attempt.err().as_ref().map(abort_reason),
             () = self.cancelled() => interrupted(),
             () = stop.cancelled() => interrupted(),
         };

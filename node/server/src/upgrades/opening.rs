@@ -3,19 +3,19 @@
 //!
 //! Every step is idempotent and may be repeated by this node or by the source's next owner.
 
-use std::time::Duration;
+use std::{convert::Infallible, time::Duration};
 
 use pgcapture_actors::{clock, postgres::upgrade::Database};
 use pgcapture_engine::{
-    apply::pool_route::Route,
+    apply::pool_route::{PoolEnding, Route},
     backoff::Backoff,
-    cluster::{OperatorMessage, Pooler, Switchover, SwitchoverStep},
+    cluster::{OperatorMessage, Pooler, Switchover, SwitchoverStep, placement},
     codes::upgrade as codes,
 };
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    Pair, Run, Upgrades, failure,
+    Pair, Run, Upgrades, failure, is_connection_error,
     pool::{REPAIR, locate_pool},
     remark,
 };
@@ -25,6 +25,8 @@ use crate::{jobs::retry, sources::SourceError};
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// Timeout of one attempt. The next attempt uses a new connection.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Longer than [`ATTEMPT_TIMEOUT`], so that an attempt has failed by then.
+const HAND_OVER_AFTER: Duration = Duration::from_secs(17);
 /// Timeout for PgBouncer and for each cleanup step. After it, the step is left to the operator.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the slot of a former source is retried. It is below [`CLEANUP_TIMEOUT`], so that the last error is reported.
@@ -48,8 +50,10 @@ impl Run {
         let mut warnings = self.journal.warnings();
         if decided.fenced_at.is_some() {
             let unfence = || Box::pin(self.unfence(was_cut_off));
-            self.retry_forever(|| self.journal.step("let writers in", unfence()))
-                .await;
+            tokio::select! {
+                () = self.retry_forever(|| self.journal.step("let writers in", unfence())) => {}
+                never = Box::pin(self.hand_over_while_cut_off()) => match never {},
+            }
             if let Some(pooler) = &decided.pooler {
                 warnings.extend(Box::pin(self.resume(&pair, pooler, decided.has_moved())).await);
             }
@@ -90,6 +94,36 @@ impl Run {
         done
     }
 
+    /// Hands the source to another node, which may reach the database that this one cannot. That node ends the switchover. If it
+    /// is down, the leader chooses again.
+    async fn hand_over_while_cut_off(&self) -> Infallible {
+        loop {
+            sleep(HAND_OVER_AFTER).await;
+            let diagnostic = self.journal.progress().diagnostic;
+            if !diagnostic.is_some_and(|it| is_connection_error(&it.code)) {
+                continue;
+            }
+            let Some(assign) = placement::hand_over(
+                &self.upgrades.state(),
+                &self.name,
+                self.upgrades.sources.node(),
+                rand::random(),
+            ) else {
+                continue;
+            };
+            let source = self.name.as_str();
+            match self.upgrades.consensus.propose(assign).await {
+                Ok(_) => tracing::warn!(
+                    source,
+                    "cannot lift the fence; handed the source to another node"
+                ),
+                Err(error) => {
+                    tracing::warn!(source, %error, "cannot hand the source to another node");
+                }
+            }
+        }
+    }
+
     async fn unfence(&self, was_cut_off: bool) -> Result<(), SourceError> {
         let pair = self.upgrades.pair(&self.name)?;
         let config = self.upgrades.sources.connection_of(&pair.source)?;
@@ -115,25 +149,20 @@ impl Run {
         let resume = || async {
             let mut console = self.upgrades.console(&self.name, pooler).await?;
             let target = console.target().await?;
-            let is_right = match has_moved {
-                true => target != pooler.led_to,
-                false if target == pooler.led_to => true,
+            let route = match target == pooler.led_to {
+                true => Route::Unchanged,
+                // The switchover has checked the route before it decided.
+                false if has_moved => Route::Expected,
                 false => {
                     let planned = self.upgrades.planned_redirect(pair, pooler).await?;
-                    match planned.route(&locate_pool(&target).await) {
-                        Route::Elsewhere => {
-                            return Ok(Some(format!(
-                                "the pool stays paused, because PgBouncer points to {target}"
-                            )));
-                        }
-                        Route::Unchanged => true,
-                        Route::Expected | Route::Unconfirmed => false,
-                    }
+                    planned.route(&locate_pool(&target).await)
                 }
             };
-            console.resume().await?;
-            Ok((!is_right)
-                .then(|| format!("PgBouncer points to {target}, which is not the source")))
+            let ending = route.ending(has_moved);
+            if ending != PoolEnding::KeepPaused {
+                console.resume().await?;
+            }
+            Ok(ending.warning(&target))
         };
         let resumed = self.retry_forever(|| self.journal.step("resume PgBouncer", resume()));
         let text = match timeout(CLEANUP_TIMEOUT, resumed).await {
@@ -221,7 +250,7 @@ pub(super) async fn try_cleanup(
     Some(OperatorMessage::new(&codes::LEFT_OVER, &text))
 }
 
-async fn within<T>(
+pub(super) async fn within<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, SourceError>>,
 ) -> Result<T, SourceError> {

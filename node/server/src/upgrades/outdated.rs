@@ -2,22 +2,24 @@
 
 use std::time::Duration;
 
-use pgcapture_actors::postgres::{Config, PgError, upgrade::Database};
-use tokio::time::timeout;
+use pgcapture_actors::postgres::{Config, upgrade::Database};
+use pgcapture_engine::apply::fence::{Direction, FenceState};
 
-use super::{Upgrades, wrong_state};
+use super::{Pair, Upgrades, opening::within, wrong_state};
 use crate::sources::SourceError;
 
-const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Only the source has the slot and accepts writes, because a switchover lifts the fence after it has decided. Returns false
-/// for a database that cannot be reached, which must not prevent the end of its upgrade.
-async fn is_source(config: &Config, slot: &str) -> bool {
-    let check = async {
-        let mut database = Database::connect(config).await?;
-        Ok::<_, PgError>(database.has_slot(slot).await? && !database.is_fenced().await?)
+/// The connection to the database that is not the source, and the state of its fence.
+pub(super) type Inspected = Result<(Database, FenceState), SourceError>;
+
+async fn inspect(config: Result<Config, SourceError>, slot: &str) -> Inspected {
+    let inspection = async {
+        let mut database = Database::connect(&config?).await?;
+        let state = database.fence_state(slot).await?;
+        Ok((database, state))
     };
-    matches!(timeout(CHECK_TIMEOUT, Box::pin(check)).await, Ok(Ok(true)))
+    within(INSPECTION_TIMEOUT, Box::pin(inspection)).await
 }
 
 impl Upgrades {
@@ -25,26 +27,46 @@ impl Upgrades {
     ///
     /// # Errors
     ///
-    /// Fails if the other database of the source's upgrade has become the source.
+    /// Fails if the other database of the source's upgrade has or may have become the source.
     pub async fn check_no_unknown_switchover(&self, name: &str) -> Result<(), SourceError> {
-        let pair = self.pair(name).ok();
-        let Some(pair) = pair.filter(|it| it.upgrade.in_progress().is_none()) else {
-            return Ok(());
-        };
-        // Without its password, a database cannot be reached either.
-        let Ok((own, other)) = self.configs(&pair) else {
-            return Ok(());
-        };
-        let slot = &pair.source.slot;
-        if !is_source(&other, slot).await || is_source(&own, slot).await {
-            return Ok(());
+        match self.pair(name) {
+            Ok(pair) if pair.upgrade.in_progress().is_none() => {
+                Box::pin(self.check_direction(&pair)).await.map(drop)
+            }
+            _ => Ok(()),
         }
-        let text = format!(
-            "the cluster state is older than the last switchover: {} has the slot and accepts writes, but the source is {}",
-            pair.replica.url, pair.source.url
+    }
+
+    /// Returns the inspection of the other database, whose failure alone is no error.
+    pub(super) async fn check_direction(&self, pair: &Pair) -> Result<Inspected, SourceError> {
+        let Pair {
+            source, replica, ..
+        } = pair;
+        let (named, other) = tokio::join!(
+            inspect(self.sources.connection_of(source), &source.slot),
+            inspect(self.followers.connection_of(replica), &source.slot)
         );
-        let next = "run `pgcapture cluster backup FILE`, stop all nodes, and restore that file into an empty data \
-                    directory, which moves the source to the current database (docs/backup.md)";
-        Err(wrong_state(text, next))
+        let state = |it: &Inspected| it.as_ref().ok().map(|(_, state)| state.clone());
+        let direction = Direction::of(state(&named).as_ref(), state(&other).as_ref());
+        let (source, replica) = (&source.url, &replica.url);
+        match (direction, &other) {
+            (Direction::Reversed, _) => Err(wrong_state(
+                format!(
+                    "the cluster state is older than the last switchover: {replica} has the slot and accepts writes, but \
+                     the source is {source}"
+                ),
+                "run `pgcapture cluster backup FILE`, stop all nodes, and restore that file into an empty data \
+                 directory, which moves the source to the current database (docs/backup.md)",
+            )),
+            (Direction::Doubtful, Err(error)) => Err(wrong_state(
+                format!(
+                    "the cluster state may be older than the last switchover: the source {source} is read-only, and \
+                     {replica} cannot be checked: {error}"
+                ),
+                "make the other database reachable, or let the source accept writes if you made it read-only. Then run \
+                 the command again",
+            )),
+            _ => Ok(other),
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use pgcapture_harness::{PgBouncer, Result, Session};
+use pgcapture_harness::{PgBouncer, Result, Session, Stop};
 
 use super::{LONG_DOWNTIME, TICKET, assert_fenced, upgraded};
 
@@ -34,7 +34,17 @@ async fn a_lifted_or_overridden_fence_is_unhealthy() -> Result<()> {
         .await?;
     old.sql("BEGIN READ WRITE; DROP ROLE app; COMMIT").await?;
     reports("following").await?;
-    node.run("cluster health").await.map(drop)
+    node.run("cluster health").await?;
+
+    // The applier keeps its session, so only the check fails.
+    let other = old.session("template1").await?;
+    other
+        .sql("ALTER DATABASE postgres ALLOW_CONNECTIONS false")
+        .await?;
+    reports("cannot check that").await?;
+    node.run("upgrade finish shop --dry-run # PGC-U17 … cannot be checked")
+        .await
+        .map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -125,6 +135,17 @@ async fn a_data_directory_from_before_the_cutover_cannot_discard_the_new_databas
     node.start_again().await?;
     let refused = "source resume shop --accept-gap # 7: PGC-U02 … older than the last switchover
                    upgrade finish shop --yes # 7: PGC-U02 … cluster backup";
+    node.run(refused).await?;
+    let other = new.session("template1").await?;
+    other
+        .sql("ALTER DATABASE postgres ALLOW_CONNECTIONS false")
+        .await?;
+    node.run("upgrade finish shop --yes # 7: PGC-U02 … may be older")
+        .await?;
+    other
+        .sql("ALTER DATABASE postgres ALLOW_CONNECTIONS true")
+        .await?;
+    harness.server.stop(Stop::Fast).await?;
     node.run(refused).await?;
     assert_eq!(new.value(super::SLOTS).await?, "1");
     Ok(())

@@ -1,0 +1,81 @@
+//! The administrator's other work beside a switchover.
+
+use pgcapture_harness::{Result, Server};
+
+use super::{LONG_DOWNTIME, TICKET, upgraded};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refreshes_and_role_changes_after_the_first_checks_are_reported() -> Result<()> {
+    let (harness, _new) = upgraded().await?;
+    let (node, old) = (&harness.node, &harness.server);
+    old.sql("CREATE MATERIALIZED VIEW total AS SELECT count(*) FROM tickets WITH NO DATA")
+        .await?;
+    for (change, outcome) in [
+        ("", "aborted … populated or emptied … total"),
+        ("CREATE ROLE late", "done … role late … older rows … total"),
+    ] {
+        // The switchover waits for this lock when it adds its triggers, after it has refreshed the views.
+        let holder = old.session("postgres").await?;
+        let rehearsal = format!("upgrade rehearse shop --no-verify {LONG_DOWNTIME}");
+        holder
+            .sql("BEGIN; LOCK all_tickets IN ROW EXCLUSIVE MODE")
+            .await?;
+        let rehearsal = node.start(&rehearsal)?;
+        let waiting = "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND relation = 'all_tickets'::regclass)";
+        holder
+            .sql(&format!(
+                "DO $$ BEGIN WHILE NOT ({waiting}) LOOP PERFORM pg_sleep(0.005); END LOOP; END $$; \
+             REFRESH MATERIALIZED VIEW total; {change}; COMMIT"
+            ))
+            .await?;
+        rehearsal.until_output("total").await?;
+        node.run(&format!("upgrade status shop --until done # {outcome}"))
+            .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_subscriber_that_is_prepared_as_documented_survives_every_switchover() -> Result<()> {
+    let ((harness, new), subscriber) = tokio::try_join!(upgraded(), Server::start())?;
+    let (node, old) = (&harness.node, &harness.server);
+    old.sql("CREATE PUBLICATION everything FOR ALL TABLES")
+        .await?;
+    let manual = [
+        include_str!("../../../../docs/ddl.md"),
+        include_str!("../../../../docs/upgrades.md"),
+    ];
+    for page in manual {
+        let mut blocks = page.split("```").filter_map(|it| it.strip_prefix("sql\n"));
+        let tables = blocks.find(|it| it.contains("CREATE TABLE pgcapture."));
+        subscriber.sql(tables.unwrap()).await?;
+    }
+    pgcapture_harness::Writer::create_tables(&subscriber).await?;
+    subscriber
+        .sql("CREATE TABLE all_tickets (id int PRIMARY KEY, mood text)")
+        .await?;
+    let url = old.url("postgres");
+    subscriber.sql(&format!("CREATE SUBSCRIPTION own CONNECTION '{url}' PUBLICATION everything WITH (copy_data = false)")).await?;
+    node.run(&format!("upgrade plan shop --to $NEW # PGC-U11 … stop unless they have pgcapture's tables … everything
+         upgrade cutover shop {LONG_DOWNTIME}")).await?;
+    new.sql(&format!("CREATE INDEX ON tickets (mood); {TICKET}"))
+        .await?;
+    node.run("replica recopy shop-upgrade public.tickets")
+        .await?;
+
+    // The manual must also list the tables that these steps have not written to.
+    let columns = "SELECT format('%s.%s', table_name, column_name) FROM information_schema.columns \
+                   WHERE table_schema = 'pgcapture' AND table_name <> 'ddl_state'";
+    let documented = subscriber.sql(columns).await?;
+    for column in [old.sql(columns).await?, new.sql(columns).await?].concat() {
+        assert!(documented.contains(&column), "{column:?}");
+    }
+    node.run(&format!(
+        "upgrade rollback shop {LONG_DOWNTIME}\nupgrade finish shop --yes"
+    ))
+    .await?;
+    old.sql(TICKET).await?;
+    subscriber
+        .until("SELECT count(*) FROM all_tickets", "2")
+        .await
+}
