@@ -169,6 +169,7 @@ def serve(engine: Engine, port: int, credentials: str) -> None:
 
         def _respond(self, status: int, body: bytes, code: int | None = None) -> None:
             self.send_response(status)
+            self.send_header("X-ClickHouse-Summary", "{}")
             if code is not None:
                 self.send_header("X-ClickHouse-Exception-Code", str(code))
             self.send_header("Content-Length", str(len(body)))

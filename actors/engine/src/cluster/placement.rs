@@ -61,19 +61,6 @@ pub fn rebalance(state: &State, liveness: &Liveness, now: Duration) -> Vec<Comma
     commands
 }
 
-/// Returns the assignment by which `owner` passes its source to a random other node, or `None` if it has no such source or
-/// is alone. An owner has no liveness table, so [`due`] corrects a bad choice.
-#[must_use]
-pub fn hand_over(state: &State, name: &str, owner: &str, random: u32) -> Option<Command> {
-    let source = state
-        .sources
-        .get(name)
-        .filter(|_| state.owner(name) == Some(owner))?;
-    let others: Vec<_> = state.nodes.keys().filter(|it| *it != owner).collect();
-    let node = others.get((random as usize).checked_rem(others.len())?)?;
-    Some(assign(source, (*node).clone()))
-}
-
 /// Returns how many sources each node owns.
 fn load(state: &State) -> BTreeMap<String, usize> {
     let mut load: BTreeMap<String, usize> = BTreeMap::new();

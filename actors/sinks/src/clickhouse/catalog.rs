@@ -216,7 +216,13 @@ impl Catalog {
             Some(before) => sql::alter(&self.database, (before, &layout), defaults, &comment),
             None => sql::create(&self.database, &layout, &comment),
         };
-        self.client.execute(statement).await?;
+        self.client.execute(statement).await.map_err(|error| {
+            // A late statement has changed the table since the catalog was read.
+            match error.message.contains("Cannot find constraint") {
+                true => SinkError::new(&sink::UNAVAILABLE, error.message),
+                false => error,
+            }
+        })?;
         self.client
             .execute(sql::view(&self.database, &layout))
             .await?;

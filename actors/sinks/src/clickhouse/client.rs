@@ -175,7 +175,12 @@ impl Client {
         let status = response.status().as_u16();
         let code = response.headers().get("x-clickhouse-exception-code");
         let code = code.and_then(|it| it.to_str().ok()?.parse().ok());
-        if status == 200 && code.is_none() {
+        // A gateway can answer with status 200 and no body, which is also the response to a write.
+        let is_clickhouse = response
+            .headers()
+            .keys()
+            .any(|it| it.as_str().starts_with("x-clickhouse-"));
+        if status == 200 && code.is_none() && is_clickhouse {
             return Ok(response);
         }
         let body = http::body(response, ERROR_BYTES_MAX).await?;
@@ -275,6 +280,28 @@ mod tests {
         let error = failure(400, Some(117), body, true);
         assert_eq!(error.code.code, "PGC-K09");
         assert!(error.message.contains("INCORRECT_DATA") && !error.message.contains("SECRET"));
+    }
+
+    #[tokio::test]
+    async fn an_empty_response_without_a_header_of_clickhouse_is_no_success() -> anyhow::Result<()>
+    {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+        let client = Client {
+            http: http::client(&Secrets::default(), REQUEST_TIMEOUT)?,
+            endpoint: format!("http://{}", listener.local_addr()?).parse()?,
+            user: String::new(),
+            password: None,
+        };
+        let gateway = axum::serve(listener, axum::Router::new().fallback(async || ()));
+        let error = tokio::select! {
+            inserted = client.insert("INSERT", Vec::new()) => inserted.unwrap_err(),
+            ended = gateway.into_future() => panic!("{ended:?}"),
+        };
+        assert!(
+            error.is_retryable() && error.message.contains("proxy"),
+            "{error}"
+        );
+        Ok(())
     }
 
     #[test]

@@ -98,6 +98,12 @@ pub(super) fn columns(layout: &Layout) -> Vec<(String, String)> {
     slots.chain(own).collect()
 }
 
+/// Each change of a storage table drops the constraint of the revision that it was planned for. A statement that arrives late, after its
+/// retry or from a replaced instance, therefore fails instead of undoing later changes.
+fn guard(layout: &Layout) -> String {
+    format!("CONSTRAINT revision_{}", layout.revision)
+}
+
 pub(super) fn create(database: &str, layout: &Layout, comment: &str) -> String {
     let columns = list(
         columns(layout)
@@ -112,7 +118,10 @@ pub(super) fn create(database: &str, layout: &Layout, comment: &str) -> String {
         ),
     };
     let (table, comment) = (storage(database, layout), literal(comment));
-    format!("CREATE TABLE {table} ({columns}) ENGINE = {engine} {DURABLE} COMMENT {comment}")
+    let guard = guard(layout);
+    format!(
+        "CREATE TABLE {table} ({columns}, {guard} ASSUME 1) ENGINE = {engine} {DURABLE} COMMENT {comment}"
+    )
 }
 
 /// Returns the one statement that changes a storage table's columns and its comment.
@@ -138,6 +147,11 @@ pub(super) fn alter(
         .iter()
         .filter(|it| after.slot(it.id).is_none() && !after.is_log());
     actions.extend(dropped.map(|slot| format!("DROP COLUMN c{}", slot.id)));
+    actions.push(format!(
+        "DROP {}, ADD {} ASSUME 1",
+        guard(before),
+        guard(after)
+    ));
     actions.push(format!("MODIFY COMMENT {}", literal(comment)));
     format!("ALTER TABLE {} {}", storage(database, after), list(actions))
 }

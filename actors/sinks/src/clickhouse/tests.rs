@@ -39,6 +39,7 @@ async fn the_target_follows_schemas_and_survives_failures() -> Result<()> {
     schemas::text_columns(&server).await?;
     schemas::widened_arrays(&server).await?;
     schemas::interrupted_changes(&server).await?;
+    target::late_statement(&server).await?;
     target::checks(&server).await?;
     target::ownership(&server).await?;
     target::errors(&mut server).await

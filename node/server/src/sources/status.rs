@@ -6,10 +6,7 @@ use pgcapture_actors::{
     agent::{AgentState, AgentStatus, Diagnostic},
     clock,
 };
-use pgcapture_config::{
-    check::{Check, CheckSeverity},
-    units::human_duration,
-};
+use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{cluster::Source, codes, lsn::PgTime, slot::wal_guard::WalForecast};
 
 use super::{Running, Sources, error::diagnostic};
@@ -90,9 +87,6 @@ impl Sources {
                 .push(diagnostic(&codes::node::MEMORY_TOO_SMALL, text));
         }
         status.warnings.extend(self.topic_warnings(&source.name));
-        status
-            .warnings
-            .extend(self.switchover_warning(&source.name));
         let word = match agent {
             _ if source.paused => PAUSED,
             _ if is_blocked => AgentState::Blocked.as_str(),
@@ -101,26 +95,6 @@ impl Sources {
             _ => status.state.as_str(),
         };
         (word, status)
-    }
-
-    /// Returns the name of this node.
-    pub(crate) fn node(&self) -> &str {
-        &self.node
-    }
-
-    fn switchover_warning(&self, name: &str) -> Option<Diagnostic> {
-        let state = self.consensus.state();
-        let state = state.borrow();
-        let overdue = state
-            .upgrade(name)
-            .ok()?
-            .in_progress()?
-            .overdue_for(clock::now())?;
-        let text = format!(
-            "a switchover has fenced the source {} ago, and writes may still be blocked",
-            human_duration(overdue)
-        );
-        Some(diagnostic(&codes::upgrade::WRITES_BLOCKED, text))
     }
 
     fn topic_warnings(&self, source: &str) -> Vec<Diagnostic> {

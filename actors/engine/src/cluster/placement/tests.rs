@@ -149,21 +149,3 @@ proptest! {
         }
     }
 }
-
-#[test]
-fn only_the_owner_hands_a_source_over_and_never_to_itself() {
-    for (nodes, choices) in [(1, 0), (3, 2)] {
-        let (mut state, liveness) = cluster(nodes, 1);
-        let commands = due(&state, &liveness, NOW);
-        apply(&mut state, commands);
-        let owner = state.owner("s1").unwrap();
-        let chosen = (0..6).filter_map(|random| {
-            let mut next = state.clone();
-            apply(&mut next, vec![hand_over(&state, "s1", owner, random)?]);
-            next.owner("s1").map(str::to_owned)
-        });
-        let chosen: BTreeSet<_> = chosen.collect();
-        assert!(chosen.len() == choices && !chosen.contains(owner));
-        assert_eq!(hand_over(&state, "s1", "former", 0), None);
-    }
-}

@@ -1,14 +1,14 @@
 //! Scenarios for the target as a whole: checks, ownership and errors.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use anyhow::Result;
 use pgcapture_engine::{checkpoint::Epoch, sink::table::Table};
 use pgcapture_harness::targets::clickhouse::{ClickHouse, Fault};
 
-use super::fixture::{Fixture, Resyncs, insert, target};
+use super::fixture::{Fixture, Resyncs, insert, schema, target};
 use crate::{
-    clickhouse::KIND,
+    clickhouse::{KIND, layout::Layout, sql},
     sink::Target,
     testing::{at, column, orders, table},
 };
@@ -137,5 +137,31 @@ pub(super) async fn errors(server: &mut ClickHouse) -> Result<()> {
         (it.reopen().await?, it.view("orders").await?),
         (Some(at(3, 1)), "id,note 3,c".into())
     );
+    Ok(())
+}
+
+pub(super) async fn late_statement(server: &ClickHouse) -> Result<()> {
+    let mut it = Fixture::open(server, "late_statement").await?;
+    let typed = |oid| table("t", vec![column("id", 1, 20), column("n", 2, oid)]);
+    let layout = async |it: &Fixture<'_>| -> Result<Layout> {
+        let stored = "SELECT comment FROM system.tables WHERE database = '$' AND engine = 'ReplacingMergeTree' \
+                      AND name != '_pgcapture_position' FORMAT TSVRaw";
+        Ok(serde_json::from_str(&it.query(stored).await?)?)
+    };
+    it.write([schema(1, &typed(21))]).await?;
+    let small = layout(&it).await?;
+    it.write([schema(2, &typed(23))]).await?;
+    let late = sql::alter(
+        "late_statement",
+        (&small, &layout(&it).await?),
+        &BTreeMap::new(),
+        "",
+    );
+    let large = Arc::new(typed(20));
+    it.write([schema(3, &large), insert(4, &large, &["1", "5000000001"])])
+        .await?;
+    let error = server.query(&late).await.unwrap_err();
+    assert!(format!("{error:#}").contains("constraint"), "{error:#}");
+    assert_eq!(it.view("t").await?, "id,n 1,5000000001");
     Ok(())
 }
