@@ -132,6 +132,12 @@ fn lost_manifest(numbers: &[u64], first: u64) -> Option<u64> {
     (start..latest).find(|it| !numbers.contains(it))
 }
 
+fn emptied(lost: u64) -> SinkError {
+    let path = layout::manifest(lost);
+    let message = format!("the target has lost {path}; it was emptied or restored");
+    SinkError::new(&sink::UNAVAILABLE, message)
+}
+
 async fn latest(store: &dyn Store, numbers: &[u64]) -> Result<Option<(u64, Manifest)>, SinkError> {
     match numbers.iter().copied().max() {
         Some(number) => Ok(Some((number, read_manifest(store, number).await?))),
@@ -226,6 +232,7 @@ impl Committer {
         files: &[NewFile],
         position: Option<Checkpoint>,
     ) -> Result<(), SinkError> {
+        self.check_not_restored().await?;
         let position = position.max(self.position);
         let manifest = &self.next_manifest(position, files);
         let store = Arc::clone(&self.store);
@@ -258,6 +265,15 @@ impl Committer {
         })
         .await?;
         self.unstage(manifest).await
+    }
+
+    /// An emptied target may have a new owner by now, which the next manifest would displace.
+    async fn check_not_restored(&self) -> Result<(), SinkError> {
+        let latest = manifest_numbers(self.store()).await?.into_iter().max();
+        match latest >= Some(self.number) {
+            true => Ok(()),
+            false => Err(emptied(self.number)),
+        }
     }
 
     fn next_manifest(&self, position: Option<Checkpoint>, files: &[NewFile]) -> Manifest {
@@ -293,9 +309,7 @@ impl Committer {
         }
         let own = (!numbers.contains(&number)).then_some(number);
         if let Some(lost) = own.or_else(|| lost_manifest(&numbers, self.first)) {
-            let path = layout::manifest(lost);
-            let message = format!("the target has lost {path}; it was emptied or restored");
-            return Err(SinkError::new(&sink::UNAVAILABLE, message));
+            return Err(emptied(lost));
         }
         for old in numbers {
             if number - old >= MANIFESTS_KEPT {

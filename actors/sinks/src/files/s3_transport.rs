@@ -16,9 +16,9 @@ use tokio::time::timeout;
 
 use super::store::OPERATION_TIMEOUT;
 
-/// The time limit of a request that transfers no data file.
+/// The time limit of a request that neither copies a file nor uploads much.
 const SMALL_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-const SMALL_REQUEST_BYTES_MAX: usize = 1 << 20;
+const SMALL_REQUEST_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Clone, Debug)]
 pub(super) struct Transport(pub(super) reqwest::Client);

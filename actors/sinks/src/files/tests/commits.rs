@@ -182,26 +182,37 @@ async fn a_file_that_does_not_fit_in_memory_is_written_whole() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_removed_manifest_causes_one_resync() -> Result<()> {
-    // A restore removes the latest manifests. A recursive delete that races with the writer removes the older ones.
-    for number in [3, 1] {
-        let folder = Folder::new(None)?;
-        let target = local(folder.path(), Format::Json, &[]);
-        let mut sink = open(&target).await?.sink;
-        sink.write(&inserts(1..2)).await.unwrap();
-        sink.write(&inserts(2..3)).await.unwrap();
-        fs::remove_file(folder.path().join(layout::manifest(number)))?;
-        assert_eq!(code(sink.write(&inserts(3..4)).await), "PGC-K05");
+async fn a_writer_does_not_hide_that_its_last_commit_was_removed() -> Result<()> {
+    let folder = Folder::new(None)?;
+    let target = local(folder.path(), Format::Json, &[]);
+    let mut sink = open(&target).await?.sink;
+    let batches = [inserts(1..2), inserts(2..3), inserts(3..4)];
+    sink.write(&batches[0]).await.unwrap();
+    sink.write(&batches[1]).await.unwrap();
+    fs::remove_file(folder.path().join(layout::manifest(3)))?;
+    assert!(sink.write(&batches[2]).await.is_err());
+    assert_eq!(open(&target).await?.position, batches[0].position);
+    Ok(())
+}
 
-        let repairs = Arc::new(RecordedRepairs::default());
-        for _ in 0..2 {
-            Files::new(target.clone())?
-                .open(Arc::<RecordedRepairs>::clone(&repairs))
-                .await?;
-            assert_eq!(repairs.0.lock().unwrap().len(), 1);
-        }
-        resume(&target, 6).await;
-        assert_complete(folder.path(), 6);
+/// A recursive delete that races with the writer misses the latest manifests.
+#[tokio::test]
+async fn a_removed_older_manifest_causes_one_resync() -> Result<()> {
+    let folder = Folder::new(None)?;
+    let target = local(folder.path(), Format::Json, &[]);
+    let mut sink = open(&target).await?.sink;
+    sink.write(&inserts(1..3)).await.unwrap();
+    fs::remove_file(folder.path().join(layout::manifest(1)))?;
+    assert_eq!(code(sink.write(&inserts(3..4)).await), "PGC-K05");
+
+    let repairs = Arc::new(RecordedRepairs::default());
+    for _ in 0..2 {
+        Files::new(target.clone())?
+            .open(Arc::<RecordedRepairs>::clone(&repairs))
+            .await?;
+        assert_eq!(repairs.0.lock().unwrap().len(), 1);
     }
+    resume(&target, 6).await;
+    assert_complete(folder.path(), 6);
     Ok(())
 }
