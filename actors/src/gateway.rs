@@ -98,7 +98,7 @@ pub use self::{
 };
 pub use crate::cursors::CURSOR_SAVE_INTERVAL;
 use crate::{
-    cursors::{CursorStore, SubscriptionId},
+    cursors::{Cursor, CursorStore, SubscriptionId},
     dump::RangeSource,
 };
 
@@ -255,7 +255,34 @@ impl GatewayHandle {
     /// [`GatewayError::Cursors`] it may have moved, and retrying is safe.
     pub async fn seek(&self, id: &SubscriptionId, start: StartAt) -> Result<(), GatewayError> {
         let resolved = self.hub.resolve_id(id).await?;
-        let position = feed::find_position(&resolved.log, start, &self.hub.limits.memory).await?;
+        let (log, memory) = (&resolved.log, &self.hub.limits.memory);
+        let mut position = feed::find_position(log, start, memory).await?;
+        // Only an earlier owner of the source may have the changes that the subscription has yet to read.
+        if start == StartAt::Earliest
+            && let Some(Cursor { low_watermark, .. }) = self.hub.cursors.load(id).await?
+            && low_watermark < position.low_watermark
+            && memory
+                .limit_searches(feed::is_readable(log, low_watermark))
+                .await?
+        {
+            position.low_watermark = low_watermark;
+        }
+        self.move_to(id, position).await
+    }
+
+    /// Moves a subscription to the oldest change in the owner's change log, even if it could still read some older ones.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::seek`].
+    pub async fn skip_removed(&self, id: &SubscriptionId) -> Result<(), GatewayError> {
+        let resolved = self.hub.resolve_id(id).await?;
+        let position =
+            feed::find_position(&resolved.log, StartAt::Earliest, &self.hub.limits.memory).await?;
+        self.move_to(id, position).await
+    }
+
+    async fn move_to(&self, id: &SubscriptionId, position: Cursor) -> Result<(), GatewayError> {
         self.end_sessions(Some(id), EndReason::Moved).await?;
         self.hub.seek(id, position).await
     }

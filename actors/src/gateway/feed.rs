@@ -273,6 +273,19 @@ async fn find_earliest(log: &Arc<dyn ChangeLog>) -> Result<Checkpoint, LogError>
     Ok(earliest.map(before).unwrap_or_default())
 }
 
+/// Returns whether the entries that follow `low_watermark` are still on some node.
+pub(super) async fn is_readable(
+    log: &Arc<dyn ChangeLog>,
+    low_watermark: Checkpoint,
+) -> Result<bool, LogError> {
+    let first = async { open_after(log, low_watermark).await?.try_next().await };
+    match first.await {
+        Ok(_) => Ok(true),
+        Err(LogError::Removed { .. }) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
 async fn find_time(log: &Arc<dyn ChangeLog>, time: PgTime) -> Result<Checkpoint, LogError> {
     let (at_tail, _) = end_of(log);
     let mut reader = log.open_reader(Start::AtTime(time)).await?;

@@ -75,8 +75,8 @@ pub const POSITION_REMOVED: ErrorCode = ErrorCode {
     text: "Retention has removed part of the change log that the consumer had not read. The changes between \
            the consumer's position and the earliest retained position are missing. The gateway never skips \
            changes silently.",
-    next: "reload the tables, then move the subscription with `pgcapture consumer seek URI --to earliest \
-           --yes`; increase the retention",
+    next: "move the subscription with `pgcapture consumer seek URI --to earliest --yes`, then dump the tables \
+           again; increase the retention",
 };
 
 pub const REQUEST_TOO_LARGE: ErrorCode = ErrorCode {

@@ -21,10 +21,7 @@ use pgcapture_cluster::{owners::OwnerGuard, resolver::uri_of};
 use pgcapture_engine::{
     cluster::{Dump, DumpOptions, OptionChanges, SecretRef},
     codes::{self, ErrorCode, sink},
-    delivery::{
-        capture_options::StartAt,
-        ledger::{Ack, Capacity},
-    },
+    delivery::ledger::{Ack, Capacity},
     dump::{DumpId, TableName},
     lsn::Lsn,
     sink::{
@@ -126,7 +123,7 @@ impl NodeHost {
         let id = self.sink.subscription();
         // The first request survives a crash during the seek. The second adds the new position.
         self.request_resync(Lsn::ZERO).await?;
-        let moved = self.services.gateway.seek(&id, StartAt::Earliest).await;
+        let moved = self.services.gateway.skip_removed(&id).await;
         moved.map_err(|error| no_stream(error.into()))?;
         let cursor = self.services.cursor(&id).await.map_err(no_stream)?;
         self.request_resync(cursor.unwrap_or_default().low_watermark.lsn)
