@@ -31,6 +31,7 @@ mod guard;
 pub mod history;
 pub(crate) mod old_rows;
 mod parameter;
+pub mod publication_switch;
 pub(crate) mod read_guard;
 mod replication;
 mod row;

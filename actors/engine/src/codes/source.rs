@@ -125,7 +125,7 @@ pub const UNREACHABLE: ErrorCode = ErrorCode {
            meantime, so nothing is lost, but the source's disk fills up.",
     next: "Check the host, port and firewall, and that PostgreSQL listens on that address \
            (listen_addresses). If that server is an existing source's and has moved, run `pgcapture source set NAME \
-           --url URL`. If other nodes can reach it, move the source with `pgcapture slot move`.",
+           --url URL`.",
 };
 
 pub const LOGIN_REFUSED: ErrorCode = ErrorCode {
@@ -644,7 +644,8 @@ pub const TABLES_MISSING: ErrorCode = ErrorCode {
     text: "The tables are not in the publication. They were removed from it, they were created by a role \
            that pgcapture cannot act as, or publishing them would make the application's UPDATE and DELETE \
            statements fail. Their changes are missing from the stream until they are added. The same holds for \
-           an unlogged partition of a captured table, until it is logged.",
+           an unlogged partition of a captured table, until it is logged. After a switch to another publication, \
+           the warning names the tables of which the previous one omitted changes.",
     next: "`pgcapture source show NAME -o json` lists the tables, with the reason and the statement that \
            fixes it. To deliver rows that were written before a table was added, run: pgcapture dump start \
            NAME --table SCHEMA.TABLE. Add tables that should not be captured to --exclude.",
@@ -732,10 +733,10 @@ pub const OPTION_UNSUPPORTED: ErrorCode = ErrorCode {
 pub const TABLES_DROPPED: ErrorCode = ErrorCode {
     code: "PGC-S99",
     title: "the change stops the capture of tables",
-    text: "The new patterns no longer match tables that are captured now, so the tables are removed from the \
-           publication. Their later changes are never delivered, and no gap is declared. Capturing the tables \
+    text: "The new patterns no longer match tables that are captured now, or the new publication omits their \
+           changes. These changes are never delivered, and no gap is declared. Capturing the tables \
            again does not bring those changes back.",
-    next: "If this is not intended, correct the patterns. If you capture the tables again later, dump them to \
+    next: "If this is not intended, correct the patterns or the publication. If you capture the tables again later, dump them to \
            each consumer, resync each sink, and recopy them on each logical replica.",
 };
 

@@ -14,7 +14,7 @@ use pgcapture_engine::{
     tables::pattern::TablePattern,
 };
 
-use super::{FollowerState, Followers, spec::patterns};
+use super::{FollowerState, Followers, spec::patterns, worker::has_lost_changes};
 use crate::sources::SourceError;
 
 impl Followers {
@@ -56,6 +56,17 @@ impl Followers {
         wanted: &[String],
     ) -> Result<Vec<TableName>, SourceError> {
         let follower = self.repairable(name)?;
+        let lost = self.status(&follower).diagnostic;
+        if let Some(lost) = lost.filter(|it| has_lost_changes(it.code)) {
+            return Err(SourceError::Checks {
+                error_code: &codes::node::CONFLICT,
+                text: format!(
+                    "replica {name} cannot copy a table, because it has lost its position: {}",
+                    lost.text
+                ),
+                next: lost.next,
+            });
+        }
         let tables = self.matching_tables(&follower, wanted).await?;
         let (target, id) = (self.connection_of(&follower)?, follower.log_id());
         let mut absent = Vec::new();

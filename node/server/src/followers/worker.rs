@@ -63,6 +63,10 @@ const SCHEMA_CONFLICTS: [&ErrorCode; 3] = [
     &apply::DDL_FAILED,
 ];
 
+pub(super) fn has_lost_changes(code: &str) -> bool {
+    LOST_CHANGES.iter().any(|it| it.code == code)
+}
+
 /// Runs one logical replica.
 pub(super) struct Worker {
     pub(super) follower: Follower,
@@ -403,7 +407,7 @@ impl StatusTracker {
             return diagnostic;
         }
         let (name, source) = (&self.replica, &self.source);
-        if LOST_CHANGES.iter().any(|it| it.code == diagnostic.code) {
+        if has_lost_changes(diagnostic.code) {
             let commands = match self.is_of_upgrade {
                 true => format!(
                     "To end the upgrade: pgcapture upgrade finish {source} --yes. To start it again with an empty \

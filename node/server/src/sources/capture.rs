@@ -6,17 +6,21 @@
 
 use std::{collections::BTreeSet, mem, time::Duration};
 
+use pgcapture_actors::causes::with_causes;
 use pgcapture_actors::postgres::{
     Connection, PgError,
     catalog::{self, mark_slot_sql, pglogical::selection_of_slot, published_tables},
     ddl::unrecorded,
     ddl::{ddl_capture, set_patterns_sql},
+    publication_switch::{report_stale, wider_tables},
     quote_ident,
 };
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
+    apply::upgrade::listed,
     cluster::{Command, NewPublication, Proposal, Source, SourceChange},
     codes::{node, source as codes},
+    dump::TableName,
     lsn::Lsn,
     slot::mark::SlotMark,
     tables::coverage::{
@@ -71,6 +75,9 @@ impl Sources {
                     let past = catalog::slot_history(connection, &after.slot, name).await?;
                     let mark = past.comment.as_deref().and_then(SlotMark::parse);
                     is_ours = mark.is_some_and(|mark| mark.installation == self.cluster);
+                    if !is_ours && after.tables == before.tables {
+                        warn_of_narrower(connection, before, after, plan).await?;
+                    }
                 }
                 let mut changes = changes(found, &spec, &tables);
                 if !is_ours {
@@ -188,6 +195,77 @@ fn command(before: &Source, after: &Source, is_ours: bool) -> Option<Command> {
     };
     let name = before.name.clone();
     (change != SourceChange::default()).then_some(Command::ChangeSource { name, change })
+}
+
+/// A switch to another publication, which may capture more or less than the previous one.
+pub(super) struct Switch {
+    connection: Connection,
+    publication: String,
+    /// The tables of which the previous publication has omitted changes.
+    incomplete: Vec<TableName>,
+}
+
+impl Switch {
+    pub(super) async fn compare(
+        mut connection: Connection,
+        before: &Source,
+        after: &Source,
+    ) -> Result<Self, PgError> {
+        Ok(Self {
+            incomplete: wider_tables(&mut connection, &after.publication, &before.publication)
+                .await?,
+            publication: after.publication.clone(),
+            connection,
+        })
+    }
+
+    /// Call this once the source reads the new publication, so that a new copy of a table misses no change.
+    pub(super) async fn report(mut self, plan: &mut SourcePlan) {
+        if self.incomplete.is_empty() {
+            return;
+        }
+        let manual = "dump them to each consumer, resync them in each sink, and recopy them on each logical replica";
+        let next =
+            match report_stale(&mut self.connection, &self.publication, &self.incomplete).await {
+                Ok(true) => {
+                    "dump them to each consumer; logical replicas and sinks are notified".to_owned()
+                }
+                Ok(false) => manual.to_owned(),
+                Err(error) => format!(
+                    "{manual}, because they could not be notified: {}",
+                    with_causes(&error)
+                ),
+            };
+        let text = format!(
+            "the stream lacks earlier changes of {}",
+            names(&self.incomplete)
+        );
+        let check = Check::with_code(CheckSeverity::Warning, &codes::TABLES_MISSING, text);
+        plan.checks.push(check.next(next));
+    }
+}
+
+/// Warns of the tables of which the source's next publication omits changes.
+async fn warn_of_narrower(
+    connection: &mut Connection,
+    before: &Source,
+    after: &Source,
+    plan: &mut SourcePlan,
+) -> Result<(), PgError> {
+    let (old, new) = (&before.publication, &after.publication);
+    let narrowed = wider_tables(connection, old, new).await?;
+    if !narrowed.is_empty() {
+        let text = format!(
+            "publication {new} omits changes to {} that {old} includes",
+            names(&narrowed)
+        );
+        plan.warn(&codes::TABLES_DROPPED, text);
+    }
+    Ok(())
+}
+
+fn names(tables: &[TableName]) -> String {
+    listed(&Vec::from_iter(tables.iter().map(ToString::to_string)))
 }
 
 /// Waits until the source can switch to its new publication without missing a change.

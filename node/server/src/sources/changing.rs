@@ -29,8 +29,8 @@ use pgcapture_engine::{
 
 use super::{
     Change, Secrets, SourceError, SourcePlan, Sources,
-    capture::prepare_switch,
-    login::{connection, is_same_address, with_user},
+    capture::{Switch, prepare_switch},
+    login::{connection, is_same_address, is_same_database, with_user},
     same_server,
 };
 
@@ -228,6 +228,7 @@ impl Sources {
             return Ok(changed);
         }
         self.reject_taken_slot(&wanted)?;
+        self.reject_upgrade_peer(&wanted)?;
         self.check_capture(&wanted.before, &wanted.source)?;
         if let Some(log) = &wanted.log {
             self.check_topic(&change.name, log, &mut changed.plan).await;
@@ -335,6 +336,26 @@ impl Sources {
         }
     }
 
+    /// The upgrade would then have one database on both sides, and `upgrade finish` would remove the source's own objects.
+    fn reject_upgrade_peer(&self, wanted: &DesiredSource) -> Result<(), SourceError> {
+        let Source { name, url, .. } = &wanted.source;
+        let state = Arc::clone(&self.consensus.state().borrow());
+        let peer = state
+            .upgrade(name)
+            .and_then(|it| state.follower(&it.replica));
+        if !wanted.is_moved() || !peer.is_ok_and(|it| is_same_database(&it.url, url)) {
+            return Ok(());
+        }
+        Err(SourceError::Checks {
+            error_code: &codes::upgrade::WRONG_STATE,
+            text: format!("{url} is the other database of the source's upgrade"),
+            next: format!(
+                "switch to it with `pgcapture upgrade cutover {name}` or `pgcapture upgrade rollback {name}`. If the \
+                 source is lost, run `pgcapture upgrade finish {name} --yes` first"
+            ),
+        })
+    }
+
     /// Logs in with the new settings and checks the server, the slot and the publication.
     async fn check_change(
         &self,
@@ -416,10 +437,12 @@ impl Sources {
             plan.warn_of_late_tables(source, &mirrored);
         }
         let (before, after) = (&wanted.before, &wanted.source);
+        let mut switch = None;
         if before.publication != after.publication {
             let mut connection =
                 Connection::connect(&wanted.connection(&self.secrets)?, Replication::Off).await?;
             prepare_switch(&mut connection, after, wanted.is_publication_ours).await?;
+            switch = Some(Switch::compare(connection, before, after).await?);
         }
         let name = wanted.source.name.clone();
         let must_reconnect = wanted.changes_connection();
@@ -460,6 +483,9 @@ impl Sources {
         self.retry_now(&name);
         if !wanted.before.paused {
             self.wait_for_first_status(&name).await;
+        }
+        if let Some(switch) = switch {
+            switch.report(plan).await;
         }
         Ok(())
     }

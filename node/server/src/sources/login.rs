@@ -63,6 +63,15 @@ pub(crate) fn is_same_address(one: &str, other: &str) -> bool {
     one == other || read(one).is_some_and(|one| read(other) == Some(one))
 }
 
+/// Returns whether two connection strings name the same hosts and database, whatever their logins and options.
+pub(super) fn is_same_database(one: &str, other: &str) -> bool {
+    let place = |url: &str| {
+        let config = Config::parse(url).ok()?;
+        Some((config.hosts().to_vec(), config.database().to_owned()))
+    };
+    place(one).is_some_and(|one| place(other) == Some(one))
+}
+
 /// Returns the connection string with its role replaced by `user`.
 ///
 /// # Errors

@@ -231,3 +231,23 @@ async fn tables_that_lose_their_key_beside_an_open_grant_are_captured_again_on_e
     assert!(!server.log().contains("WARNING:"), "{}", server.log());
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_that_another_publication_has_omitted_are_copied_after_the_switch_back() -> Result<()>
+{
+    let pair = Pair::of(
+        &format!("{DONE}; CREATE TABLE omitted (id int PRIMARY KEY)"),
+        "",
+    )
+    .await?;
+    let Harness { server, node, .. } = &pair.harness;
+    pair.follow("").await?;
+    server
+        .sql("CREATE PUBLICATION narrow FOR TABLE done, pgcapture.ddl_logs")
+        .await?;
+    node.run("source set shop --publication narrow # PGC-S99 … public.omitted")
+        .await?;
+    server.sql("INSERT INTO omitted VALUES (1)").await?;
+    node.run("source set shop --publication pgcapture_shop # lacks earlier changes of public.omitted … are notified").await?;
+    pair.until_equal().await
+}

@@ -20,6 +20,8 @@ async fn a_lifted_or_overridden_fence_is_unhealthy() -> Result<()> {
             it.to_string().contains(words)
         })
     };
+    node.run("source set shop --url $URL --other-server # 7: PGC-U02 … upgrade rollback")
+        .await?;
     old.sql("BEGIN READ WRITE; ALTER DATABASE postgres RESET ALL; COMMIT")
         .await?;
     reports("was removed").await?;
