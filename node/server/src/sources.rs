@@ -40,6 +40,7 @@ mod slot_waits;
 mod spares;
 mod status;
 mod topic_capture;
+mod unfencing;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -122,6 +123,7 @@ pub struct Sources {
     guard: WalGuard,
     running: JobTable<Running>,
     idle_wal: IdleWal,
+    unfence_attempts: unfencing::Attempts,
     /// The error codes that have a warning gauge.
     warning_codes: Mutex<BTreeSet<&'static str>>,
     diagnostics: Mutex<BTreeMap<String, Diagnostic>>,
@@ -183,6 +185,7 @@ impl Sources {
             guard: agent.wal_guard.with_defaults(),
             running: JobTable::default(),
             idle_wal: IdleWal::new(),
+            unfence_attempts: unfencing::Attempts::default(),
             warning_codes: Mutex::default(),
             diagnostics: Mutex::default(),
             used_epochs: Mutex::new(used),

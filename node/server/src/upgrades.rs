@@ -40,6 +40,7 @@ use pgcapture_engine::{
         Command, Follower, OperatorMessage, Pooler, Source, State, Switchover, SwitchoverStep,
         Upgrade, UpgradeCommand,
     },
+    codes::source::{CONNECTION_LOST, UNREACHABLE},
     codes::{ErrorCode, upgrade::WRONG_STATE},
 };
 
@@ -220,15 +221,10 @@ fn wrong_state(text: impl Into<String>, next: impl Into<String>) -> SourceError 
     }
 }
 
-fn is_connection_error(code: &str) -> bool {
-    use pgcapture_engine::codes::source::{CONNECTION_LOST, UNREACHABLE};
-    [UNREACHABLE.code, CONNECTION_LOST.code].contains(&code)
-}
-
 /// The advice for a failed connection is meant for the agent, which reconnects automatically.
 fn abort_reason(error: &SourceError) -> OperatorMessage {
     let mut reason = remark(error);
-    if is_connection_error(&reason.code) {
+    if [UNREACHABLE.code, CONNECTION_LOST.code].contains(&reason.code.as_str()) {
         "check that the source's node can reach both databases, then run the command again"
             .clone_into(&mut reason.next);
     }

@@ -1,7 +1,7 @@
 //! An upgrade in a cluster: another node lifts the fence, and consumers continue from the new
 //! database.
 
-use pgcapture_harness::{Result, Server, Stop};
+use pgcapture_harness::{Result, Server};
 
 use crate::support::clusters::{captured, take_in_order};
 
@@ -38,6 +38,11 @@ async fn a_cutover_survives_a_node_failure_and_a_lagging_consumer() -> Result<()
     cluster.move_source(other, owner).await?;
     cluster.server.sql("INSERT INTO t VALUES (3)").await?;
     take_in_order(&mut consumer, 1, 3).await?;
+    // Only the previous owner has this consumer's first change.
+    cluster
+        .node(other)
+        .run("consumer seek shop/away --to earliest --yes")
+        .await?;
     let mut offline = cluster.node(other).capture("shop/away", &[]).await?;
     take_in_order(&mut offline, 1, 3).await?;
     old.until("SELECT count(*) FROM t", "3").await
@@ -46,7 +51,7 @@ async fn a_cutover_survives_a_node_failure_and_a_lagging_consumer() -> Result<()
 #[tokio::test(flavor = "multi_thread")]
 async fn an_owner_that_cannot_lift_the_fence_is_unhealthy_and_hands_the_source_over() -> Result<()>
 {
-    let (mut cluster, owner, other) = captured("").await?;
+    let (cluster, owner, other) = captured("").await?;
     let new = Server::setup().newer().start().await?;
     let start = format!("upgrade start shop --to {}", new.url("postgres"));
     cluster.node(other).run(&start).await?;
@@ -59,7 +64,11 @@ async fn an_owner_that_cannot_lift_the_fence_is_unhealthy_and_hands_the_source_o
     let waiting = "FROM pg_stat_activity WHERE wait_event = 'transactionid'";
     new.until(&format!("SELECT count(*) {waiting}"), "1")
         .await?;
-    cluster.server.stop(Stop::Immediate).await?;
+    // The server still passes the nodes' probes.
+    let admin = cluster.server.session("template1").await?;
+    admin
+        .sql("ALTER DATABASE postgres ALLOW_CONNECTIONS false")
+        .await?;
     new.sql(&format!("SELECT pg_terminate_backend(pid) {waiting}"))
         .await?;
     drop(holder);
@@ -70,9 +79,11 @@ async fn an_owner_that_cannot_lift_the_fence_is_unhealthy_and_hands_the_source_o
         it["owner"] != first.as_str() && it.to_string().contains("PGC-U18")
     })
     .await?;
-    node.run("cluster health # 3: PGC-U18 … may still be blocked")
+    node.run("cluster health # 3: PGC-U18 … blocked writes")
         .await?;
-    cluster.server.start_again().await?;
+    admin
+        .sql("ALTER DATABASE postgres ALLOW_CONNECTIONS true")
+        .await?;
     cutover.until_output("aborted").await?;
     cluster.server.sql("INSERT INTO t VALUES (1)").await?;
     new.until("SELECT count(*) FROM t", "1").await

@@ -29,9 +29,11 @@ impl LateRefreshes {
             let Some(copy) = replica.get(name).filter(|_| before.get(name) != Some(view)) else {
                 continue;
             };
-            if copy.is_populated != view.is_populated {
+            let was_populated = before.get(name).map(|it| it.is_populated);
+            // The switchover has already reported a view that it failed to populate.
+            if copy.is_populated != view.is_populated && was_populated != Some(view.is_populated) {
                 late.differing.push(name.clone());
-            } else if view.is_populated && before.contains_key(name) {
+            } else if copy.is_populated && was_populated.is_some() {
                 late.outdated.push(name.clone());
             }
         }
@@ -53,6 +55,7 @@ mod tests {
             (Some((1, true)), (1, true), true, (0, 0)),
             // The user has accepted that its refresh failed.
             (Some((1, true)), (1, true), false, (0, 0)),
+            (Some((1, true)), (2, true), false, (0, 0)),
             (Some((1, true)), (2, true), true, (0, 1)),
             (Some((1, false)), (2, true), false, (1, 0)),
             (Some((1, true)), (2, false), true, (1, 0)),

@@ -47,7 +47,7 @@ pub const LEFT_BEHIND: ErrorCode = ErrorCode {
            tables outside the publication, rows and columns that the publication filters out, or large \
            objects. Security labels require their provider on the other server. The options of user \
            mappings require a role with the privileges to read them.",
-    next: "capture the tables (pgcapture source set SOURCE --tables '*.*'). For tables without a key, run \
+    next: "capture the tables (pgcapture source set SOURCE --tables '*.*' --exclude ''). For tables without a key, run \
            `upgrade start` with --replica-identity-full. Otherwise, and for large objects, copy the data \
            yourself and run `upgrade start` with --partial. After a cutover, back up the old database before \
            you capture more, which can replace its data",
@@ -191,8 +191,8 @@ pub const NOT_FENCED: ErrorCode = ErrorCode {
 
 pub const WRITES_BLOCKED: ErrorCode = ErrorCode {
     code: "PGC-U18",
-    title: "a switchover may still be blocking writes",
-    text: "A switchover has fenced the source more than 15 seconds ago, and has not ended. If the node that runs it \
-           cannot reach the database whose fence it must lift, it hands the source to another node.",
+    title: "a switchover is still blocking writes",
+    text: "A switchover fenced the source more than 15 seconds ago, and neither database accepts writes yet. If the node \
+           fails to lift the fence, the source moves to another node.",
     next: "see the reason with `pgcapture upgrade status NAME`, and make the source's database reachable",
 };

@@ -49,5 +49,5 @@ pub const NO_SNAPSHOT: ErrorCode = ErrorCode {
     code: "PGC-V05",
     title: "verification is waiting for open transactions on the source",
     text: "A snapshot with a known position can start only after every earlier write transaction has ended.",
-    next: "end the transaction named in the message, and verify again",
+    next: "end the transaction named in the message, or check the network if none is named. Then verify again",
 };

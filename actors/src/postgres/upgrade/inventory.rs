@@ -23,9 +23,9 @@ const FENCE_PRIVILEGES: &str = "SELECT format('role %I does not own the database
      UNION SELECT format('role %I is not in pg_signal_backend', current_user) \
      WHERE NOT pg_has_role('pg_signal_backend', 'USAGE')";
 
-const ASSUMED_ROLE: &str = "SELECT format('those of its login, because a setting makes it act as %I (to undo that: \
-     ALTER ROLE %I IN DATABASE %I SET role = none;)', current_user, session_user, current_database()) AS name \
-     WHERE current_user <> session_user";
+const ASSUMED_ROLE: &str = "SELECT format('the privileges of login %1$I, which acts as role %2$I because of the setting role \
+     (to undo that: ALTER ROLE %1$I IN DATABASE %3$I SET role = none;)', session_user, current_user, current_database()) \
+     AS name WHERE current_user <> session_user";
 
 const OFFERED: &str = "SELECT 'type ' || typname AS name FROM pg_type WHERE typnamespace = 'pg_catalog'::regnamespace \
      UNION SELECT 'collation ' || collname FROM pg_collation WHERE collnamespace = 'pg_catalog'::regnamespace \

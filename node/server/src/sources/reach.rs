@@ -5,7 +5,7 @@
 //! because each probe costs it a process.
 //!
 //! An accepted connection is sufficient. The agent checks the login, which is the same on every
-//! node.
+//! node. The exception is the end of a switchover; see [`super::unfencing`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,6 +22,7 @@ use pgcapture_cluster::liveness::{ReportSource, probe::until_peers_down, readers
 use pgcapture_engine::{
     cluster::{State, liveness::NodeReport},
     dump::schedule::NodeReach,
+    lsn::PgTime,
 };
 use tokio::{
     net::{TcpStream, UnixStream},
@@ -137,12 +138,23 @@ impl Sources {
         }
     }
 
+    /// Records an attempt to lift a source's fence at the end of the switchover `began_at`.
+    pub(crate) fn record_unfence(&self, name: &str, began_at: PgTime, has_failed: bool) {
+        self.unfence_attempts.record(name, began_at, has_failed);
+        // The next probe can be seconds away.
+        self.report.send_if_modified(|report| match has_failed {
+            true => report.unreachable.insert(name.to_owned()),
+            false => report.unreachable.remove(name),
+        });
+    }
+
     /// Probes every source periodically until `stop`.
     pub async fn probe_sources(&self, stop: CancellationToken) {
         let mut state = self.consensus.state();
         while !stop.is_cancelled() {
             let current = Arc::clone(&state.borrow_and_update());
-            let unreachable = unreachable(&current).await;
+            let mut unreachable = unreachable(&current).await;
+            unreachable.extend(self.unfence_attempts.failed_sources(&state.borrow()));
             let pause = if unreachable.is_empty() {
                 PROBE_INTERVAL
             } else {

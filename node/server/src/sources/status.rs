@@ -6,7 +6,10 @@ use pgcapture_actors::{
     agent::{AgentState, AgentStatus, Diagnostic},
     clock,
 };
-use pgcapture_config::check::{Check, CheckSeverity};
+use pgcapture_config::{
+    check::{Check, CheckSeverity},
+    units::human_duration,
+};
 use pgcapture_engine::{cluster::Source, codes, lsn::PgTime, slot::wal_guard::WalForecast};
 
 use super::{Running, Sources, error::diagnostic};
@@ -87,6 +90,9 @@ impl Sources {
                 .push(diagnostic(&codes::node::MEMORY_TOO_SMALL, text));
         }
         status.warnings.extend(self.topic_warnings(&source.name));
+        status
+            .warnings
+            .extend(self.blocked_writes_warning(&source.name));
         let word = match agent {
             _ if source.paused => PAUSED,
             _ if is_blocked => AgentState::Blocked.as_str(),
@@ -95,6 +101,18 @@ impl Sources {
             _ => status.state.as_str(),
         };
         (word, status)
+    }
+
+    fn blocked_writes_warning(&self, name: &str) -> Option<Diagnostic> {
+        let state = self.consensus.state();
+        let blocked = self
+            .unfence_attempts
+            .blocked_for(&state.borrow(), name, clock::now())?;
+        let text = format!(
+            "a switchover has blocked writes for {}",
+            human_duration(blocked)
+        );
+        Some(diagnostic(&codes::upgrade::WRITES_BLOCKED, text))
     }
 
     fn topic_warnings(&self, source: &str) -> Vec<Diagnostic> {

@@ -103,8 +103,8 @@ impl Run {
             // Preparing has changed both catalogs. After this comparison, the check during the
             // fence usually needs only their fingerprints.
             self.compare_live_schemas(&mut sides, options).await?;
-            self.catch_up(&mut sides, limit).await?;
-            self.recheck_globals(&mut sides).await
+            self.recheck_globals(&mut sides).await?;
+            self.catch_up(&mut sides, limit).await
         });
         journal.step("catch up", catch_up).await?;
 

@@ -3,19 +3,19 @@
 //!
 //! Every step is idempotent and may be repeated by this node or by the source's next owner.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use pgcapture_actors::{clock, postgres::upgrade::Database};
 use pgcapture_engine::{
     apply::pool_route::{PoolEnding, Route},
     backoff::Backoff,
-    cluster::{OperatorMessage, Pooler, Switchover, SwitchoverStep, placement},
+    cluster::{OperatorMessage, Pooler, Switchover, SwitchoverStep},
     codes::upgrade as codes,
 };
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    Pair, Run, Upgrades, failure, is_connection_error,
+    Pair, Run, Upgrades, failure,
     pool::{REPAIR, locate_pool},
     remark,
 };
@@ -25,13 +25,19 @@ use crate::{jobs::retry, sources::SourceError};
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// Timeout of one attempt. The next attempt uses a new connection.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Longer than [`ATTEMPT_TIMEOUT`], so that an attempt has failed by then.
-const HAND_OVER_AFTER: Duration = Duration::from_secs(17);
 /// Timeout for PgBouncer and for each cleanup step. After it, the step is left to the operator.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the slot of a former source is retried. It is below [`CLEANUP_TIMEOUT`], so that the last error is reported.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
 const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+fn lost_warnings() -> OperatorMessage {
+    let text = "any differences that the switchover found are not listed, because it was interrupted after its decision";
+    OperatorMessage {
+        next: "read them in the log of the node that started the switchover".to_owned(),
+        ..OperatorMessage::new(&codes::DIFFERS, text)
+    }
+}
 
 impl Run {
     /// Re-enables writes on the source and ends the switchover.
@@ -47,38 +53,60 @@ impl Run {
         let Some(decided) = pair.upgrade.in_progress() else {
             return;
         };
-        let mut warnings = self.journal.warnings();
+        // Log these now, because they are lost if the source moves to another node.
+        let (source, kind) = (self.name.as_str(), decided.kind.as_str());
+        let log = |OperatorMessage { code, text, next }: &OperatorMessage| {
+            tracing::warn!(source, kind, code, next, "{text}");
+        };
+        let earlier = self.journal.warnings();
+        decided.failure.iter().chain(&earlier).for_each(log);
+        let mut warnings = Vec::from_iter((was_cut_off && decided.has_moved()).then(lost_warnings));
         if decided.fenced_at.is_some() {
-            let unfence = || Box::pin(self.unfence(was_cut_off));
-            tokio::select! {
-                () = self.retry_forever(|| self.journal.step("let writers in", unfence())) => {}
-                never = Box::pin(self.hand_over_while_cut_off()) => match never {},
-            }
+            Box::pin(self.unfence_until_done(was_cut_off)).await;
             if let Some(pooler) = &decided.pooler {
                 warnings.extend(Box::pin(self.resume(&pair, pooler, decided.has_moved())).await);
             }
         }
         let opened_at = clock::now();
         warnings.extend(Box::pin(self.upgrades.clean_up_switchover(&pair)).await);
-        let (source, kind) = (self.name.as_str(), decided.kind.as_str());
-        for OperatorMessage { code, text, next } in decided.failure.iter().chain(&warnings) {
-            tracing::warn!(source, kind, code, next, "{text}");
-        }
+        warnings.iter().for_each(log);
         tracing::info!(source, kind, url = pair.source.url, "switchover ended");
         let end = SwitchoverStep::End {
             opened_at,
-            warnings,
+            warnings: [earlier, warnings].concat(),
         };
         self.retry_forever(|| self.advance(end.clone())).await;
     }
 
+    async fn unfence_until_done(&self, was_cut_off: bool) {
+        let record = |has_failed| {
+            self.upgrades
+                .sources
+                .record_unfence(&self.name, self.switchover.began_at, has_failed);
+        };
+        let unfence = || {
+            self.journal
+                .step("let writers in", Box::pin(self.unfence(was_cut_off)))
+        };
+        self.retry_notifying(unfence, || record(true)).await;
+        record(false);
+    }
+
     /// Retries for as long as this node owns the switchover: giving up would leave the application
     /// without a database.
-    async fn retry_forever<T, F>(&self, mut work: impl FnMut() -> F) -> T
+    async fn retry_forever<T, F>(&self, work: impl FnMut() -> F) -> T
+    where
+        F: Future<Output = Result<T, SourceError>>,
+    {
+        self.retry_notifying(work, || ()).await
+    }
+
+    async fn retry_notifying<T, F>(&self, mut work: impl FnMut() -> F, on_failure: impl Fn()) -> T
     where
         F: Future<Output = Result<T, SourceError>>,
     {
         let report = |error: SourceError| {
+            on_failure();
             if self.journal.set_diagnostic(Some(remark(&error))) {
                 let (code, next) = (error.error_code().code, error.next());
                 tracing::error!(
@@ -92,36 +120,6 @@ impl Run {
         let done = retry(BACKOFF, || within(ATTEMPT_TIMEOUT, work()), report).await;
         self.journal.set_diagnostic(None);
         done
-    }
-
-    /// Hands the source to another node, which may reach the database that this one cannot. That node ends the switchover. If it
-    /// is down, the leader chooses again.
-    async fn hand_over_while_cut_off(&self) -> Infallible {
-        loop {
-            sleep(HAND_OVER_AFTER).await;
-            let diagnostic = self.journal.progress().diagnostic;
-            if !diagnostic.is_some_and(|it| is_connection_error(&it.code)) {
-                continue;
-            }
-            let Some(assign) = placement::hand_over(
-                &self.upgrades.state(),
-                &self.name,
-                self.upgrades.sources.node(),
-                rand::random(),
-            ) else {
-                continue;
-            };
-            let source = self.name.as_str();
-            match self.upgrades.consensus.propose(assign).await {
-                Ok(_) => tracing::warn!(
-                    source,
-                    "cannot lift the fence; handed the source to another node"
-                ),
-                Err(error) => {
-                    tracing::warn!(source, %error, "cannot hand the source to another node");
-                }
-            }
-        }
     }
 
     async fn unfence(&self, was_cut_off: bool) -> Result<(), SourceError> {
