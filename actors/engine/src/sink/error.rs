@@ -11,6 +11,8 @@ const MESSAGE_CHARS_MAX: usize = 1_000;
 pub struct SinkError {
     pub code: &'static ErrorCode,
     pub message: String,
+    /// The option whose value is invalid.
+    option: Option<Box<str>>,
 }
 
 impl SinkError {
@@ -25,6 +27,7 @@ impl SinkError {
         Self {
             code,
             message: characters.take(MESSAGE_CHARS_MAX).map(printable).collect(),
+            option: None,
         }
     }
 
@@ -32,15 +35,17 @@ impl SinkError {
     #[must_use]
     pub fn option(name: &str, reason: impl std::fmt::Display) -> Self {
         let message = format!("invalid sink option \"{name}\": {reason}");
-        Self::new(&sink::INVALID_OPTION, message)
+        Self {
+            option: Some(name.into()),
+            ..Self::new(&sink::INVALID_OPTION, message)
+        }
     }
 
     /// Turns an error about the content of one of the `secrets` options into a retryable one. The file or variable that an
     /// option refers to can be corrected while the sink runs.
     #[must_use]
     pub fn retrying_secrets<'a>(self, mut secrets: impl Iterator<Item = &'a str>) -> Self {
-        let is_about = |name: &str| self.message.starts_with(&Self::option(name, "").message);
-        match self.code.code == sink::INVALID_OPTION.code && secrets.any(is_about) {
+        match secrets.any(|name| self.option.as_deref() == Some(name)) {
             true => Self::new(&sink::DENIED, self.message),
             false => self,
         }

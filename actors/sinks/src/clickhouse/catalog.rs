@@ -217,7 +217,7 @@ impl Catalog {
             None => sql::create(&self.database, &layout, &comment),
         };
         self.client.execute(statement).await.map_err(|error| {
-            // A late statement has changed the table since the catalog was read.
+            // A late statement has changed the table since the catalog was read. The exception's code is only BAD_ARGUMENTS.
             match error.message.contains("Cannot find constraint") {
                 true => SinkError::new(&sink::UNAVAILABLE, error.message),
                 false => error,

@@ -346,3 +346,20 @@ impl Committer {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_recent_hole_after_the_first_manifest_is_a_loss() {
+        assert_eq!(lost_manifest(&[], 1), None);
+        assert_eq!(lost_manifest(&[2, 1, 3], 0), None);
+        assert_eq!(lost_manifest(&[3], 1), Some(1));
+        assert_eq!(lost_manifest(&[1, 3], 1), Some(2));
+        assert_eq!(lost_manifest(&[5, 6], 5), None);
+        let recent = Vec::from_iter(100..=100 + MANIFESTS_CHECKED);
+        assert_eq!(lost_manifest(&recent, 1), None);
+        assert_eq!(lost_manifest(&recent[1..], 1), Some(100));
+    }
+}

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 
 use super::{
     layout, multipart,
-    s3_transport::Transport,
+    s3_transport::{Transport, error_code},
     store::{OPERATION_TIMEOUT, Store},
 };
 use crate::{http, sink::Target};
@@ -96,13 +96,11 @@ fn credential(target: &Target) -> Result<AwsCredential, SinkError> {
 /// Returns the HTTP status and S3's error code from the text of an error, because `object_store`
 /// does not export the type that has them.
 fn response_of(text: &str) -> Option<(u16, &str)> {
-    let code = text.split_once("<Code>");
-    let code = code.and_then(|(_, rest)| rest.split_once("</Code>"));
     let status = text.split_once("status code: ");
     let status = status.and_then(|(_, rest)| rest.get(..3)?.parse().ok());
-    match (status, code) {
+    match (status, error_code(text)) {
         (None, None) => None,
-        (status, code) => Some((status.unwrap_or(200), code.map_or("", |(code, _)| code))),
+        (status, code) => Some((status.unwrap_or(200), code.unwrap_or_default())),
     }
 }
 
