@@ -18,6 +18,9 @@ use crate::{
 /// The kind of a sink's spec in the cluster state.
 pub const SINK_KIND: &str = "sink";
 
+/// The name of a sink's subscription is this prefix and the name of the sink.
+pub const CONSUMER_PREFIX: &str = "sink.";
+
 /// The names of the shared options.
 pub const OPTION_NAMES: &[&str] = &[
     "batch_rows",
@@ -205,6 +208,8 @@ impl Settings {
         };
         let flags = [
             "Schemas",
+            // The statements show whether a rename escapes a rule, and whether a key from before the session is replaced.
+            "Ddl",
             "DumpMarks",
             "Truncate",
             "Gaps",
@@ -213,11 +218,6 @@ impl Settings {
         ];
         let mut fields: Vec<_> = flags.map(|name| (name, Kind::BoolValue(true))).into();
         fields.extend([
-            // The statements show whether a rename escapes a rule.
-            (
-                "Ddl",
-                Kind::BoolValue(self.rules.restrictions().next().is_some()),
-            ),
             ("Client", Kind::StringValue("sink".to_owned())),
             ("Mode", Kind::StringValue("ordered".to_owned())),
             ("BatchSize", Kind::NumberValue(BATCH_SIZE_MAX.into())),

@@ -9,7 +9,7 @@ use pgcapture_engine::{
         error::SinkError,
         former_rules::FormerRules,
         progress::{PROGRESS_KIND, Progress},
-        settings::SINK_KIND,
+        settings::{CONSUMER_PREFIX, SINK_KIND},
         stamp::Writer,
     },
     slot::fence::SessionOwner,
@@ -17,8 +17,6 @@ use pgcapture_engine::{
 use pgcapture_sinks::{definition::Definition, sink::Names};
 
 use crate::sources::SourceError;
-
-const CONSUMER_PREFIX: &str = "sink.";
 
 /// With the prefix, a consumer's name has at most 63 bytes, like every other name.
 const NAME_BYTES_MAX: usize = 63 - CONSUMER_PREFIX.len();

@@ -44,6 +44,8 @@ struct Entry {
     schema: TableSchema,
     /// The columns of the table's latest key, which a migration may have dropped since.
     key: BTreeSet<String>,
+    /// A column of `key` was dropped or renamed while the table had no key. Another column may take its name.
+    has_lost_key_column: bool,
     /// Only deletes have had this schema. The catalog may have columns that were added after them.
     is_unconfirmed: bool,
     /// Built for the first row that the sink writes, so that skipped rows cannot violate a rule.
@@ -60,7 +62,7 @@ pub(super) enum Difference {
     Replaced,
     /// An enum label has disappeared.
     Relabelled,
-    /// The key's columns have other names.
+    /// The key has other columns, or they have other names.
     Rekeyed,
     /// A statement has set the key, and the session has not seen the previous one.
     MaybeRekeyed,
@@ -167,16 +169,22 @@ impl Tables {
         };
         let key = schema.columns.iter().filter(|it| it.key_position > 0);
         let mut key: BTreeSet<_> = key.map(|it| it.name.clone()).collect();
+        let mut has_lost_key_column = false;
         if let Some(before) = tables.get(&name.table).filter(|it| !it.key.is_empty()) {
             if key.is_empty() {
                 key.clone_from(&before.key);
-            } else if key != before.key && difference == Difference::Other {
+                let exists = |name: &String| schema.columns.iter().any(|it| it.name == *name);
+                has_lost_key_column = before.has_lost_key_column || !key.iter().all(exists);
+            } else if (key != before.key || before.has_lost_key_column)
+                && difference == Difference::Other
+            {
                 difference = Difference::Rekeyed;
             }
         }
         let entry = Entry {
             schema: schema.clone(),
             key,
+            has_lost_key_column,
             is_unconfirmed,
             mapping: None,
         };

@@ -70,6 +70,23 @@ fn only_a_key_with_other_columns_needs_a_resync() {
 }
 
 #[test]
+fn a_new_key_column_with_the_name_of_a_dropped_one_needs_a_resync() {
+    let table = |columns: &[(&str, u32)], key_position| {
+        let mut table = schema("t", 9, columns);
+        table.columns[0].key_position = key_position;
+        statement(table)
+    };
+    let steps = [
+        table(&[("id", INT8), ("other", INT8)], 1),
+        table(&[("other", INT8)], 0),
+        table(&[("id", INT8)], 0),
+        table(&[("id", INT8)], 1),
+        table(&[("id", INT8), ("name", TEXT)], 1),
+    ];
+    assert_eq!(Session::new(&[]).requests(steps), ["t"]);
+}
+
+#[test]
 fn truncating_the_recorded_statements_writes_nothing() {
     let mut message = truncate(&["ddl_logs", "users"]);
     message.truncate.as_mut().unwrap().relations[0].schema = OWN_SCHEMA.to_owned();
