@@ -15,7 +15,7 @@ use std::{collections::BTreeMap, time::Duration};
 use jiff::Timestamp;
 use pgcapture_config::units::human_bytes;
 use pgcapture_engine::{codes, excerpt::excerpt, log::backend::LogBackend};
-use pgcapture_proto::admin::v1::{Consumer, Source};
+use pgcapture_proto::admin::v1::{ClusterStatus, Consumer, Source};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -98,10 +98,9 @@ pub fn explain(snapshot: &Snapshot, now: Timestamp) -> Vec<LagView> {
         let source = by_name.get(replica.source.as_str());
         destinations.extend(source.map(|it| (Destination::Replica(replica, subscription), *it)));
     }
-    let is_cluster = snapshot.cluster.members.len() > 1;
     let views = destinations.into_iter();
     let mut views: Vec<_> = views
-        .map(|(it, source)| view(it, source, is_cluster, now))
+        .map(|(it, source)| view(it, source, &snapshot.cluster, now))
         .collect();
     // Destinations that are on time stay in the order of their names, so that a list does not jump.
     let lateness = |it: &LagView| match it.severity > Severity::Note {
@@ -121,7 +120,7 @@ pub fn explain(snapshot: &Snapshot, now: Timestamp) -> Vec<LagView> {
 fn view(
     destination: Destination<'_>,
     source: &Source,
-    is_cluster: bool,
+    cluster: &ClusterStatus,
     now: Timestamp,
 ) -> LagView {
     let stages = Stages::split(source, destination.pending(), destination.unacked_for());
@@ -129,10 +128,21 @@ fn view(
     let is_read = stages.commit_to_reader.is_some() || source::stopped(source).is_none();
     let delay = stages.total().filter(|it| is_read || !it.is_zero());
     let is_late = delay.is_some_and(|it| it >= destination.late_after());
-    let reason = destination
-        .stopped()
+    let waiting = || destination.waiting_for_node(cluster);
+    // A sink or replica that cannot read its changes retries, although its target is fine.
+    let is_unreadable = |it: &Reason| {
+        [
+            codes::log::OWNER_UNREACHABLE.code,
+            codes::sink::NO_STREAM.code,
+        ]
+        .contains(&it.code.as_str())
+    };
+    let stopped = destination.stopped();
+    let reason = stopped
+        .map(|own| waiting().filter(|_| is_unreadable(&own)).unwrap_or(own))
         .or_else(|| source::stopped(source))
         .or_else(|| source::slow(source).filter(|_| is_late && stages.is_mostly_upstream()))
+        .or_else(|| waiting().filter(|_| is_late || delay.is_none()))
         .or_else(|| is_late.then(|| destination.slow(&stages, now)))
         .or_else(|| delay.is_none().then(|| Reason::unknown(name_of(source))))
         .or_else(|| source::long_transaction(source, now).map(Reason::into_note))
@@ -151,7 +161,7 @@ fn view(
     };
     let subscription = destination.subscription();
     let retained = subscription
-        .filter(|_| is_cluster)
+        .filter(|_| cluster.members.len() > 1)
         .map_or(0, |it| retained_for(it, source));
     let mut detail = reason.text;
     if is_late && reason.cause.is_downstream() && retained >= RETAINED_BYTES_MIN {

@@ -43,6 +43,11 @@ async fn a_cutover_survives_a_node_failure_and_a_lagging_consumer() -> Result<()
         .node(other)
         .run("consumer seek shop/away --to earliest --yes")
         .await?;
+    let plan = format!(
+        "cluster remove n{} --dry-run # risk a gap … away",
+        other + 1
+    );
+    cluster.node(owner).run(&plan).await?;
     let mut offline = cluster.node(other).capture("shop/away", &[]).await?;
     take_in_order(&mut offline, 1, 3).await?;
     old.until("SELECT count(*) FROM t", "3").await

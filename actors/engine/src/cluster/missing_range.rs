@@ -20,6 +20,7 @@ use super::{
 };
 use crate::{
     checkpoint::{Checkpoint, Epoch},
+    log::backend::LogBackend,
     lsn::Lsn,
 };
 
@@ -66,6 +67,27 @@ impl State {
         of_node
             .filter(is_between)
             .min_by_key(|missing_range| missing_range.until)
+    }
+
+    /// Returns whether the change log of the source's owner lacks changes after `position`.
+    #[must_use]
+    pub fn needs_earlier_owner(&self, source: &str, position: Checkpoint) -> bool {
+        let owner = self.owner(source).and_then(|owner| self.nodes.get(owner));
+        let last = Checkpoint::new(Lsn(u64::MAX), u32::MAX);
+        owner.is_some_and(|owner| {
+            let range = self.first_missing_range(source, Some(owner.id), position, last);
+            range.is_some()
+        })
+    }
+
+    /// Returns whether changes after `position` may be stored only on the disks of nodes, because the slot has passed them.
+    #[must_use]
+    pub fn needs_node_disks(&self, source: &str, position: Checkpoint) -> bool {
+        let is_passed = self.sources.get(source).is_some_and(|it| {
+            let advanced_to = it.forced_advance.as_ref().map_or(Lsn::ZERO, |it| it.to);
+            it.log == LogBackend::Embedded && position.lsn < advanced_to
+        });
+        is_passed || self.needs_earlier_owner(source, position)
     }
 
     /// Returns the highest LSN up to which any node is known to have captured the source.
@@ -144,6 +166,7 @@ mod tests {
         cluster::{
             Command,
             fixtures::{add_nodes, assign_to, declare_gap, raise, with_sources},
+            source_state::ForcedAdvance,
         },
         slot::confirm::Origin,
     };
@@ -208,6 +231,21 @@ mod tests {
         };
         state.apply(attest).unwrap();
         assert!(state.sources.values().all(|it| it.missing_ranges.is_none()));
+    }
+
+    #[test]
+    fn only_a_position_before_the_owners_missing_range_needs_an_earlier_owner() {
+        let mut state = state(&[], 4);
+        state.apply(note(1, 9)).unwrap();
+        assert!(state.needs_earlier_owner(SHOP, at(8)) && state.needs_node_disks(SHOP, at(8)));
+        assert!(!state.needs_earlier_owner(SHOP, at(9)) && !state.needs_node_disks(SHOP, at(9)));
+        state.apply(assign_to(SHOP, "n1", 1)).unwrap();
+        assert!(!state.needs_earlier_owner(SHOP, at(8)));
+        state.source_mut(SHOP).unwrap().forced_advance = Some(ForcedAdvance {
+            to: Lsn(20),
+            reason: "switchover".to_owned(),
+        });
+        assert!(state.needs_node_disks(SHOP, at(19)) && !state.needs_node_disks(SHOP, at(20)));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use pgcapture_config::check::Check;
 use pgcapture_engine::excerpt::shell_word;
-use pgcapture_proto::admin::v1::{Consumer, SinkState};
+use pgcapture_proto::admin::v1::{ClusterStatus, Consumer, SinkState};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -127,6 +127,20 @@ impl<'a> Destination<'a> {
                 Duration::from_micros(micros.unwrap_or(0))
             }
         }
+    }
+
+    /// Reports the nodes that are down and may have the only copy of the destination's pending changes.
+    pub(super) fn waiting_for_node(self, cluster: &ClusterStatus) -> Option<Reason> {
+        self.subscription()
+            .filter(|it| it.needs_earlier_owner && !cluster.stale)?;
+        let down = cluster.members.iter().filter(|it| it.state != "alive");
+        let down: Vec<_> = down.map(|it| it.name.as_str()).collect();
+        let nodes = down.join(" or ");
+        let text = format!(
+            "some of its changes are stored only on an earlier owner of the source, which may be {nodes}"
+        );
+        let next = "start the node that is down; if it is lost for good, `pgcapture cluster remove` turns these changes into a gap";
+        (!down.is_empty()).then(|| Reason::new(Severity::Warning, Cause::NodeDown, text).next(next))
     }
 
     /// Returns why the destination processes no changes, whether or not any are waiting.

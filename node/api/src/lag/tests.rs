@@ -207,3 +207,37 @@ fn a_destination_is_found_by_its_id_or_by_a_unique_name() {
         "{ambiguous:?}"
     );
 }
+
+#[test]
+fn a_wait_for_an_earlier_owner_that_is_down_is_not_blamed_on_the_target() {
+    for (state, code, cause) in [
+        (SinkState::Running, None, Cause::NodeDown),
+        (
+            SinkState::Retrying,
+            Some(codes::sink::NO_STREAM),
+            Cause::NodeDown,
+        ),
+        (
+            SinkState::Retrying,
+            Some(codes::sink::UNAVAILABLE),
+            Cause::TargetFailing,
+        ),
+        (SinkState::Paused, None, Cause::Paused),
+    ] {
+        let mut snapshot = with_sink(|sink| {
+            sink.state = state.into();
+            sink.error = code.map(|it| Trouble {
+                code: it.code.to_owned(),
+                ..Trouble::default()
+            });
+        });
+        pending(&mut snapshot, 60).needs_earlier_owner = true;
+        assert_ne!(only(&snapshot).cause, Cause::NodeDown, "all nodes are up");
+        snapshot.cluster.members[1].state = "gone".to_owned();
+        let view = only(&snapshot);
+        assert_eq!(view.cause, cause);
+        assert_eq!(view.summary.contains("may be n2"), cause == Cause::NodeDown);
+        consumer(&mut snapshot).needs_earlier_owner = false;
+        assert_ne!(only(&snapshot).cause, Cause::NodeDown, "the owner has all");
+    }
+}

@@ -233,8 +233,10 @@ impl Cluster for ClusterService {
         request: Request<RemoveNodeRequest>,
     ) -> Result<Response<RemoveNodeResponse>, Status> {
         let RemoveNodeRequest { name, dry_run } = request.into_inner();
-        let actions = response::removal(&self.forward.state(), &self.raft.status(), &name);
-        let actions = actions.map_err(RaftError::into_status)?;
+        let state = self.forward.state();
+        let actions = response::removal(&state, &self.raft.status(), &name);
+        let mut actions = actions.map_err(RaftError::into_status)?;
+        actions.extend(response::removal_warnings(&state, &self.raft, &name));
         if !dry_run {
             let raft = self.raft.clone();
             run_operation(&self.operations, async move { raft.remove(&name).await }).await?;

@@ -228,6 +228,9 @@ fn consumer(status: &SubscriptionStatus, state: &State) -> Consumer {
         last_ack_age_micros: status.last_ack_age.map(|it| micros(it).unsigned_abs()),
         acked_count: status.acked_count,
         observed_at: clock::now().unix_micros(),
+        needs_earlier_owner: state
+            .source_of_stream(&status.id.stream)
+            .is_some_and(|it| state.needs_earlier_owner(&it.name, status.low_watermark)),
     }
 }
 

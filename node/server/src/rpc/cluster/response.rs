@@ -5,9 +5,13 @@ use std::{
     time::Duration,
 };
 
-use pgcapture_cluster::raft::{GroupStatus, Member, RaftError};
+use pgcapture_cluster::{
+    low_watermarks::LowWatermarks,
+    raft::{GroupStatus, Member, RaftError},
+};
 use pgcapture_engine::{
-    cluster::{State, liveness::NodeLiveness},
+    apply::upgrade::listed,
+    cluster::{Source, State, liveness::NodeLiveness},
     codes,
 };
 use pgcapture_proto::admin::v1::{ClusterEvent, ClusterMember, ClusterStatus};
@@ -94,6 +98,32 @@ pub(super) fn removal(
         member.node.address
     ));
     Ok(actions)
+}
+
+/// Warns of the consumers, sinks and logical replicas that the removal of node `name` may leave with a gap.
+pub(super) fn removal_warnings(
+    state: &State,
+    positions: &dyn LowWatermarks,
+    name: &str,
+) -> Vec<String> {
+    let warning = |source: &Source| {
+        let cursors = positions.cursors(&source.stream).into_iter();
+        let waiting =
+            cursors.filter(|(_, it)| state.needs_node_disks(&source.name, it.low_watermark));
+        let waiting: Vec<_> = waiting.map(|(consumer, _)| consumer).collect();
+        (!waiting.is_empty()).then(|| {
+            format!(
+                "risk a gap, because {name} may have the only copy of pending changes of source {} for: {}",
+                source.name,
+                listed(&waiting)
+            )
+        })
+    };
+    state
+        .sources
+        .values()
+        .filter_map(|it| warning(&it.definition))
+        .collect()
 }
 
 /// Converts the events of one node.
