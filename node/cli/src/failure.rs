@@ -137,6 +137,12 @@ impl Failure {
     }
 }
 
+fn is_disconnected(status: &Status) -> bool {
+    let cause = std::error::Error::source(status);
+    status.code() == Code::Unknown
+        && cause.is_some_and(<dyn std::error::Error>::is::<tonic::transport::Error>)
+}
+
 /// Maps a gRPC status to an exit code and a message. An error code and next step from the node take
 /// precedence.
 impl From<Status> for Failure {
@@ -151,6 +157,12 @@ impl From<Status> for Failure {
             .flatten();
         if let Some(reason) = distrust {
             return Self::new(5, &config::UNTRUSTED, reason);
+        }
+        if is_disconnected(&status) {
+            return Self {
+                next: "the command may have taken effect; check that when the node is back, or with another --endpoint".to_owned(),
+                ..Self::new(6, &node::UNREACHABLE, "the connection to the node ended before its response")
+            };
         }
         let (exit, error_code) = match status.code() {
             Code::NotFound => (4, Some(&node::NOT_FOUND)),
