@@ -33,6 +33,7 @@ pub(crate) mod meter;
 use std::sync::Arc;
 
 use pgcapture_engine::{
+    apply::upgrade::listed,
     codes::source as codes,
     decode::{
         transcode::{Shape, UnknownType},
@@ -47,7 +48,7 @@ use self::{
     slot_reader::{ModeExit, SlotReader},
 };
 use crate::{
-    agent::error::AgentError,
+    agent::{error::AgentError, status::raise_warning},
     postgres::{Connection, Replication, catalog},
     supervise::{Task, TaskKind, spawn},
 };
@@ -132,8 +133,20 @@ impl SlotReader {
                 let mut control = Connection::connect(&self.config, Replication::Off).await?;
                 let publication = &self.spec.publication;
                 let columns = catalog::columns_without_binary(&mut control, publication).await?;
-                let code = codes::BINARY_MISSING.code;
-                warn!(source = %self.spec.source, code, %error, ?columns, "reading values as text");
+                debug!(source = %self.spec.source, %error, "reading values as text");
+                let cause = match columns.is_empty() {
+                    true => "a column that is no longer captured".to_owned(),
+                    false => listed(&columns),
+                };
+                let text = format!(
+                    "because of {cause}, changes have some types in text format, while dump rows have them in binary format"
+                );
+                raise_warning(
+                    &self.spec.source,
+                    &self.status,
+                    &codes::BINARY_MISSING,
+                    text,
+                );
             }
             None => return Err(error),
         }

@@ -77,7 +77,8 @@ async fn only_a_type_without_a_binary_format_is_delivered_as_text() -> Result<()
     assert_eq!(value(&message, 0), number(7));
     let text = Some(Value::Text("{postgres=r/postgres}".to_owned()));
     assert_eq!(value(&message, 2), text);
-    assert!(node.log().contains("PGC-S20"), "{}", node.log());
+    node.run("source show shop # PGC-S20 … public.t.more aclitem[]")
+        .await?;
 
     // The same applies to a column added while the source is being read.
     let less = "ALTER TABLE t DROP COLUMN acl, DROP COLUMN more";
