@@ -104,12 +104,29 @@ impl AppliedLog {
             return Ok(true);
         }
         self.log.request_progress(wanted);
-        match complete_before(&*self.log, position).await {
-            Ok(complete) => Ok(complete >= wanted),
-            Err(error) => Err(unusable_replica(format!(
-                "the change log cannot be read from the replica's position: {error}"
-            ))),
+        Ok(self.complete_before(position).await? >= wanted)
+    }
+
+    /// Returns the position of a dump that is planned on a replica at `position`.
+    ///
+    /// The last commit of an idle source can be older than an earlier dump from another server, whose rows a sink would then
+    /// take for newer. Sinks dump only from replicas that this cluster writes. Others may be planned for each range, which would
+    /// make the search of the change log too costly.
+    pub(super) async fn planned_at(&self, position: Checkpoint) -> Result<Lsn, PgError> {
+        match self.published {
+            PublishedTables::Recorded => self.complete_before(position).await,
+            PublishedTables::Matching { .. } => Ok(lsn_after(position)),
         }
+    }
+
+    async fn complete_before(&self, position: Checkpoint) -> Result<Lsn, PgError> {
+        complete_before(&*self.log, position)
+            .await
+            .map_err(|error| {
+                unusable_replica(format!(
+                    "the change log cannot be read from the replica's position: {error}"
+                ))
+            })
     }
 
     /// Returns whether [`Self::has_all`] would have to read the change log. In a Pulsar topic, that

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     DumpTable, PlanPosition, ReadError, Replica, ReplicaKind, ReplicaOptions, Sharing, TablePlan,
     TableProblem,
-    applied::{applied_position, hash_sql, lsn_after, unusable_replica},
+    applied::{applied_position, hash_sql, unusable_replica},
     facts::table_name,
     replica::connect,
     session::{IDENTITY, check_history, identity, unreachable},
@@ -204,7 +204,10 @@ impl<'a> Catalog<'a> {
         let row = self.connection.query_one(&sql, &[]).await?;
         let xmin: u64 = row.get("xmin")?;
         let at = match &self.options.applied {
-            Some(applied) => lsn_after(applied_position(&mut self.connection, &applied.ids).await?),
+            Some(applied) => {
+                let position = applied_position(&mut self.connection, &applied.ids).await?;
+                applied.planned_at(position).await?
+            }
             None => row.get::<Option<Lsn>>("lsn")?.unwrap_or_default(),
         };
         Ok(PlanPosition {
