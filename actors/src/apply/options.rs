@@ -2,7 +2,7 @@
 
 use std::{fmt::Debug, sync::Arc};
 
-use pgcapture_engine::{apply::OnConflict, lsn::Lsn};
+use pgcapture_engine::{apply::OnConflict, lsn::Lsn, tables::pattern::TablePattern};
 
 use crate::{
     log::ChangeLog,
@@ -51,6 +51,8 @@ pub struct ApplyOptions {
     pub has_owners: bool,
     /// The source from which stale tables are copied. With `None`, stale tables are only logged.
     pub upstream: Option<Arc<dyn Upstream>>,
+    /// The tables that `log` was restricted to. Empty means all tables.
+    pub tables: Vec<TablePattern>,
     /// An eviction of this converter ends the running attempt.
     pub converter: Converter,
 }
@@ -68,6 +70,7 @@ impl ApplyOptions {
             transactions_max: 1_000,
             has_owners: true,
             upstream: None,
+            tables: Vec::new(),
             converter: Converter::default(),
         }
     }

@@ -25,7 +25,7 @@ use super::writer::{Abort, Writer};
 use crate::postgres::{
     ServerError,
     apply::Refill,
-    catalog::may_share_source,
+    catalog::{may_share_source, published_ancestor},
     ddl::{may_have_truncated, notices_since, unwatched_membership},
 };
 
@@ -117,6 +117,26 @@ impl Writer<'_> {
         Ok(may_share_source(&mut source, &current, &stale.publication).await?)
     }
 
+    /// Returns whether the replica receives a table's changes. An unselected table may be local to the replica, and must not be
+    /// overwritten.
+    async fn is_selected(&self, table: &TableName) -> Result<bool, Abort> {
+        let patterns = &self.options.tables;
+        let Some(upstream) = self
+            .options
+            .upstream
+            .as_ref()
+            .filter(|_| !patterns.is_empty())
+        else {
+            return Ok(true);
+        };
+        let mut source = upstream.connect().await?;
+        let ancestor = published_ancestor(&mut source, &upstream.publication(), table).await?;
+        let name = ancestor.as_ref().unwrap_or(table);
+        Ok(patterns
+            .iter()
+            .any(|it| it.matches(&name.schema, &name.table)))
+    }
+
     /// Handles a stale-table notice from the source's event triggers. A table that joins the
     /// publication must exist on the replica.
     pub(super) async fn handle_stale_notice(
@@ -124,7 +144,7 @@ impl Writer<'_> {
         at: Checkpoint,
         stale: &StaleTable,
     ) -> Result<(), Abort> {
-        if !self.concerns(stale).await? {
+        if !self.is_selected(&stale.name).await? || !self.concerns(stale).await? {
             return Ok(());
         }
         let name = &stale.name;
@@ -168,7 +188,9 @@ impl Writer<'_> {
             membership =
                 unwatched_membership(&mut source, &upstream.publication(), &stale.name).await?;
         }
-        if self.notices_since.is_some_and(|since| since <= at.lsn) {
+        if self.notices_since.is_some_and(|since| since <= at.lsn)
+            || !self.is_selected(&stale.name).await?
+        {
             return Ok(());
         }
         if let Some(membership) = membership {

@@ -1,17 +1,26 @@
 //! A view of a change log that contains only selected tables.
 //!
 //! Every transaction keeps its Begin and Commit, even if no change remains between them. Entries
-//! that do not belong to a table are omitted, except gaps.
+//! that do not belong to a table are omitted, except gaps and the reports of stale tables. Such a report may name a
+//! partition, so only the applier can tell whether it concerns a selected table.
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use pgcapture_engine::{
-    delivery::{capture_options::CaptureOptions, filter::Filter},
-    log::batch::{Batch, BatchBuilder, EntryKind, MalformedBatch},
-    tables::pattern::TablePattern,
+    apply::{
+        change,
+        ddl::tag_of,
+        effects::{Effects, NOTICE_TAG, stale_message},
+    },
+    delivery::{
+        capture_options::CaptureOptions,
+        filter::{Filter, is_ddl_row, peek_change},
+    },
+    log::batch::{Batch, BatchBuilder, Entry, EntryKind, MalformedBatch},
+    tables::{coverage::OWN_SCHEMA, pattern::TablePattern},
 };
-use pgcapture_proto::pgcapture::{Message, Truncate, message::Type};
+use pgcapture_proto::pgcapture::{LogicalMessage, Message, Truncate, message::Type};
 use prost::Message as _;
 
 use super::{ChangeLog, LogError, LogReader, view::View};
@@ -41,6 +50,21 @@ fn wrap(reader: Box<dyn LogReader>, tables: Vec<TablePattern>) -> Box<dyn LogRea
     })
 }
 
+fn is_stale_report(entry: &Entry<'_>) -> Result<bool, MalformedBatch> {
+    if entry.kind == EntryKind::Logical {
+        let message = LogicalMessage::decode(entry.inner()?).map_err(|_| MalformedBatch)?;
+        return Ok(stale_message(&message.prefix, &message.content).is_some());
+    }
+    if entry.kind != EntryKind::Change
+        || peek_change(entry.inner()?)?.schema != OWN_SCHEMA.as_bytes()
+    {
+        return Ok(false);
+    }
+    let row = change::Change::parse(entry.inner()?)?;
+    let has_stale = || Effects::of(&row).is_ok_and(|it| it.is_some_and(|it| it.stale.is_some()));
+    Ok(is_ddl_row(&row) && tag_of(&row) == NOTICE_TAG && has_stale())
+}
+
 struct SelectedReader {
     reader: Box<dyn LogReader>,
     filter: Filter,
@@ -55,7 +79,9 @@ impl SelectedReader {
         let mut selected = BatchBuilder::default();
         for entry in batch {
             let entry = entry.map_err(damaged)?;
-            if !self.filter.wants(&entry).map_err(damaged)? {
+            if !self.filter.wants(&entry).map_err(damaged)?
+                && !is_stale_report(&entry).map_err(damaged)?
+            {
                 continue;
             }
             if entry.kind == EntryKind::Truncate {

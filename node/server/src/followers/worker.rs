@@ -267,6 +267,7 @@ impl Worker {
         let mut options = ApplyOptions::new(log, self.target()?, self.follower.log_id());
         options.on_conflict = self.follower.on_conflict.into();
         options.converter = converter;
+        options.tables = patterns(&self.follower);
         options.has_owners = self.follower.is_whole;
         options.upstream = Some(self.upstream()?);
         let name = &self.follower.name;
