@@ -19,6 +19,9 @@ mod replica;
 
 mod follower;
 
+mod switch_report;
+mod unfencing;
+mod unverified;
 mod upgrade;
 
 mod dump;
@@ -100,6 +103,8 @@ pub use self::{
         SpecChange, SpecId,
     },
     state::{CommandResponse, Node, State, SubscriptionOwners},
+    switch_report::SwitchReport,
+    unfencing::UnfenceAttempts,
     upgrade::{
         CutoverPoint, OperatorMessage, Phase, Pooler, RoleSwap, Switchover, SwitchoverKind,
         SwitchoverStep, Upgrade, UpgradeCommand, UpgradeRejection,

@@ -218,6 +218,28 @@ impl TablePoller {
             coverage: &coverage,
             is_ours: wanted.owns_publication,
         });
+        // Event triggers report a table in the statement that publishes it.
+        if !outcome.joined.is_empty() && ddl.recorder != DdlRecorder::Triggers {
+            match connection
+                .batch_execute(&report_stale_sql(&outcome.joined, name))
+                .await
+            {
+                Err(PgError::Server(error)) => {
+                    let names = abbreviated_list(outcome.joined.iter().map(ToString::to_string))
+                        .unwrap_or_default();
+                    let (source, code) =
+                        (self.parts.spec.source.as_str(), codes::TABLES_MISSING.code);
+                    tracing::warn!(
+                        source,
+                        code,
+                        "the stream lacks the earlier rows of {names}, and cannot report that: {}",
+                        error.message
+                    );
+                }
+                result => result?,
+            }
+        }
+        self.table_watch().mark_reported();
         Ok(Some((coverage, outcome)))
     }
 
@@ -261,9 +283,8 @@ impl TablePoller {
             Err(_) => false,
         };
         if is_harmless && ddl_capture(connection, name).await?.recorder != DdlRecorder::Triggers {
-            let reports = tables.iter().map(|table| report_stale_sql(table, name));
             connection
-                .batch_execute(&Vec::from_iter(reports).join("; "))
+                .batch_execute(&report_stale_sql(tables, name))
                 .await?;
         }
         connection

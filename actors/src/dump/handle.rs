@@ -220,7 +220,7 @@ impl DumpControllerHandle {
     ) -> Result<(Source, ResolvedTables, Spread), DumpError> {
         let state = self.hub.state();
         let source = source_of(&state, subscription)?;
-        let targets = targets::of_source(&state, &source.name, None)?;
+        let targets = targets::of_source(&state, &source.name, &subscription.consumer, None)?;
         let (found, spread) = spread::resolve_tables(&self.hub, targets, names, by_hand).await?;
         Ok((source.clone(), found, spread))
     }

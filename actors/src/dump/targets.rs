@@ -3,6 +3,7 @@
 use pgcapture_engine::{
     cluster::{Replica, State},
     codes,
+    sink::settings::CONSUMER_PREFIX,
 };
 
 use super::{
@@ -26,10 +27,11 @@ impl From<TargetError> for DumpError {
     }
 }
 
-/// Returns the dump sources of a source, starting with `first`.
+/// Returns the dump sources of a source for one of its consumers, starting with `first`.
 pub(super) fn of_source(
     state: &State,
     source: &str,
+    consumer: &str,
     first: Option<&str>,
 ) -> Result<Vec<ReadTarget>, TargetError> {
     let definition = state.source(source).map_err(|rejection| {
@@ -45,6 +47,11 @@ pub(super) fn of_source(
     };
     let replicas = current_dump_sources(state, definition);
     let mut targets: Vec<_> = replicas.iter().map(|it| target(it)).collect();
+    // A resync removes every row that its dump lacks, so it would repeat a replica's differences in the target.
+    let is_exact = |target: &ReadTarget| !state.may_differ(&target.replica.name);
+    if consumer.starts_with(CONSUMER_PREFIX) && targets.iter().any(is_exact) {
+        targets.retain(is_exact);
+    }
     targets.sort_by_key(|target| Some(target.replica.name.as_str()) != first);
     if targets.is_empty() {
         return Err(TargetError::NoReplica(DumpError {

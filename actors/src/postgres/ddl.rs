@@ -78,7 +78,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 16;
+const VERSION: u32 = 17;
 
 /// The script that removes DDL capture, in one transaction.
 pub const REMOVE: &str = include_str!("ddl/remove.sql");
@@ -471,15 +471,23 @@ pub async fn notices_since(
     Ok(comment.and_then(|comment| comment.parse().ok()))
 }
 
-/// Returns a statement that emits a message saying that the change stream lacks a table's earlier
-/// rows. The event triggers, if installed, emit this message themselves.
+/// Returns a statement that emits a message for each table, saying that the change stream lacks its earlier
+/// rows. The event triggers, if installed, emit this message themselves. `tables` must not be empty.
 #[must_use]
-pub fn report_stale_sql(table: &TableName, publication: &str) -> String {
-    let parts = [table.schema.as_str(), &table.table, publication];
-    let parts = parts.map(|part| format!("convert_to({}, 'UTF8')", quote_literal(part)));
+pub fn report_stale_sql(tables: &[TableName], publication: &str) -> String {
+    let row = |it: &TableName| {
+        format!(
+            "({}, {})",
+            quote_literal(&it.schema),
+            quote_literal(&it.table)
+        )
+    };
+    let parts =
+        ["s", "t", &quote_literal(publication)].map(|part| format!("convert_to({part}, 'UTF8')"));
     format!(
-        "SELECT pg_logical_emit_message(true, '{STALE_PREFIX}', {})",
-        parts.join(" || decode('00', 'hex') || ")
+        "SELECT pg_logical_emit_message(true, '{STALE_PREFIX}', {}) FROM (VALUES {}) stale (s, t)",
+        parts.join(" || decode('00', 'hex') || "),
+        Vec::from_iter(tables.iter().map(row)).join(", ")
     )
 }
 

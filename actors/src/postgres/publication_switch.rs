@@ -63,16 +63,16 @@ pub async fn report_stale(
     let is_trusted = ddl_capture(connection, publication).await?.recorder == DdlRecorder::Triggers
         && connection.query_value(may_call, &[]).await?;
     let notice = "SELECT pgcapture.report_stale(to_regclass(format('%I.%I', $1::text, $2::text))::oid, $3::text)";
-    for table in tables {
-        if is_trusted {
+    if is_trusted {
+        for table in tables {
             connection
                 .execute(notice, &[&table.schema, &table.table, &publication])
                 .await?;
-        } else {
-            connection
-                .batch_execute(&report_stale_sql(table, publication))
-                .await?;
         }
+    } else if !tables.is_empty() {
+        connection
+            .batch_execute(&report_stale_sql(tables, publication))
+            .await?;
     }
     Ok(is_trusted)
 }

@@ -171,6 +171,7 @@ pub(crate) fn check_replica(replica: &ReplicaView) -> Option<Check> {
     let severity = match (replica.state.as_str(), &replica.follower) {
         ("retrying" | "halted", _) => CheckSeverity::Error,
         ("paused" | "unusable", _) | ("unknown", Some(_)) => CheckSeverity::Warning,
+        ("following", _) if replica.trouble.is_some() => CheckSeverity::Warning,
         _ => return None,
     };
     let name = format!("replica {} is {}", replica.name, replica.state);

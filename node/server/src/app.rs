@@ -228,6 +228,11 @@ fn start_jobs(
         stop: stop.clone(),
     };
     tasks.push(context.followers.serve(runner(&context.stops.agents)));
+    tasks.push(
+        context
+            .followers
+            .serve_switch_reports(runner(&context.stops.agents)),
+    );
     tasks.push(context.sinks.serve(runner(&context.stops.sinks)));
     tasks.push(context.upgrades.serve(runner(&context.stops.background)));
     context.sources.start(runner(&context.stops.agents))

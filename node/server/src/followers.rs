@@ -12,16 +12,20 @@ mod operations;
 mod repair;
 mod spec;
 mod status;
+mod switch_reports;
 mod upstream;
 mod verify;
 mod worker;
 
 use std::sync::Arc;
 
-use pgcapture_actors::{consensus::Consensus, cursors::CursorStore, postgres};
+use pgcapture_actors::{agent::Diagnostic, consensus::Consensus, cursors::CursorStore, postgres};
 use pgcapture_cluster::routes::Routes;
 use pgcapture_config::config::Config;
-use pgcapture_engine::cluster::{Follower, State};
+use pgcapture_engine::{
+    cluster::{Follower, State},
+    codes::apply::UNVERIFIED,
+};
 
 use self::status::Running;
 pub use self::{
@@ -31,7 +35,7 @@ pub use self::{
 };
 use crate::{
     jobs::JobTable,
-    sources::{Secrets, SourceError, Sources},
+    sources::{Secrets, SourceError, Sources, diagnostic},
 };
 
 /// Manages the logical replicas on this node.
@@ -94,15 +98,32 @@ impl Followers {
     /// Returns the status of a replica as known to this node.
     #[must_use]
     pub fn status(&self, follower: &Follower) -> FollowerStatus {
-        let running = self.running.borrow();
+        let (state, running) = (self.state(), self.running.borrow());
         // A worker that is about to be replaced would report the state from before a resume.
         let current = running
             .get(&follower.name)
             .filter(|it| it.matches(follower));
         match current.map(Running::status) {
+            Some(status) if status.state == FollowerState::Following => FollowerStatus {
+                diagnostic: status
+                    .diagnostic
+                    .or_else(|| unverified(&state, &follower.name)),
+                ..status
+            },
             Some(status) => status,
             None if follower.is_paused => FollowerStatus::of(FollowerState::Paused),
             None => FollowerStatus::default(),
         }
     }
+}
+
+fn unverified(state: &State, replica: &str) -> Option<Diagnostic> {
+    let reason = state.unverified_reason(replica)?;
+    Some(Diagnostic {
+        next: UNVERIFIED.next.replace("NAME", replica),
+        ..diagnostic(
+            &UNVERIFIED,
+            format!("it may differ from its source, because {reason}"),
+        )
+    })
 }

@@ -40,12 +40,11 @@ mod slot_waits;
 mod spares;
 mod status;
 mod topic_capture;
-mod unfencing;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
 
@@ -60,7 +59,10 @@ use pgcapture_cluster::{
 use pgcapture_config::config::Config;
 use pgcapture_engine::{
     checkpoint::Epoch,
-    cluster::{Source, SourceRecord, State, liveness::NodeReport, protocol_for_log},
+    cluster::{
+        Command, Source, SourceRecord, SpecChange, State, UnfenceAttempts, liveness::NodeReport,
+        protocol_for_log,
+    },
     codes,
     log::backend::LogBackend,
     slot::{fence::ClusterId, mark::SlotMark, wal_guard::WalGuard},
@@ -123,7 +125,7 @@ pub struct Sources {
     guard: WalGuard,
     running: JobTable<Running>,
     idle_wal: IdleWal,
-    unfence_attempts: unfencing::Attempts,
+    unfence_attempts: Mutex<UnfenceAttempts>,
     /// The error codes that have a warning gauge.
     warning_codes: Mutex<BTreeSet<&'static str>>,
     diagnostics: Mutex<BTreeMap<String, Diagnostic>>,
@@ -185,7 +187,7 @@ impl Sources {
             guard: agent.wal_guard.with_defaults(),
             running: JobTable::default(),
             idle_wal: IdleWal::new(),
-            unfence_attempts: unfencing::Attempts::default(),
+            unfence_attempts: Mutex::default(),
             warning_codes: Mutex::default(),
             diagnostics: Mutex::default(),
             used_epochs: Mutex::new(used),
@@ -285,7 +287,7 @@ impl Sources {
     }
 
     /// Ignores lock poisoning: a panic leaves the map unchanged.
-    fn diagnostics(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Diagnostic>> {
+    fn diagnostics(&self) -> MutexGuard<'_, BTreeMap<String, Diagnostic>> {
         self.diagnostics
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -308,6 +310,20 @@ impl Sources {
         if timeout(PROTOCOL_WAIT_TIMEOUT, activated).await.is_err() {
             tracing::debug!("the cluster has not committed the newest protocol version yet");
         }
+    }
+
+    /// Commits `change`, if there is one.
+    pub(crate) async fn change_spec(&self, change: Option<SpecChange>) -> Result<(), SourceError> {
+        if let Some(change) = change {
+            self.consensus.propose(Command::ChangeSpec(change)).await?;
+        }
+        Ok(())
+    }
+
+    fn unfence_attempts(&self) -> MutexGuard<'_, UnfenceAttempts> {
+        self.unfence_attempts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -248,6 +248,13 @@ async fn a_damaged_log_that_was_moved_away_halts_until_the_gap_is_accepted() -> 
     std::fs::rename(&log, node.data().join("damaged"))?;
     node.until_state("shop", "halted").await?;
     node.until_diagnostic("shop", "PGC-S29").await?;
+    server.sql("CREATE DATABASE copy").await?;
+    let add = format!(
+        "replica add r1 --source shop --follow --url {}",
+        server.url("copy")
+    );
+    node.run(&format!("{add} # 3: PGC-A04 … --accept-gap"))
+        .await?;
     node.run(ACCEPT).await?;
     node.until_state("shop", "following").await?;
     server.sql("INSERT INTO t VALUES (9)").await?;

@@ -7,6 +7,7 @@ mod local_differences;
 mod lost_ddl;
 mod messages;
 mod migrations;
+mod omitted_rows;
 mod pair;
 mod partial_schema;
 mod privileges;

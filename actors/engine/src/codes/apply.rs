@@ -21,6 +21,7 @@ pub const ALL: &[&ErrorCode] = &[
     &EVICTED,
     &BLOCKED,
     &POSITION_CHANGED,
+    &UNVERIFIED,
 ];
 
 pub const SECOND_APPLIER: ErrorCode = ErrorCode {
@@ -184,4 +185,13 @@ pub const POSITION_CHANGED: ErrorCode = ErrorCode {
            restored into its database. The applier starts again from the position that it finds, and halts if there is none yet.",
     next: "if the restore was not a single transaction, run `pgcapture replica verify NAME` when it has ended; pause a \
            replica before you restore it",
+};
+
+pub const UNVERIFIED: ErrorCode = ErrorCode {
+    code: "PGC-A19",
+    title: "a logical replica may differ from its source",
+    text: "The source's DDL was not captured for a time, or a publication omitted changes and the replica could not be asked \
+           to copy those tables again. The replica continues to apply changes. The warning stays until a verification of \
+           all tables and the schema finds no difference.",
+    next: "run any missing DDL on the replica, then `pgcapture replica verify NAME --repair`; resync the sinks that were dumped from it meanwhile",
 };

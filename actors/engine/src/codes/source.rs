@@ -311,9 +311,10 @@ pub const BINARY_MISSING: ErrorCode = ErrorCode {
            array, composite or range that contains such a type only appears to have a binary format, and a \
            single such value ends a binary stream. From then on, PostgreSQL sends every column as text. \
            Common built-in types, and their arrays and ranges, are converted back to binary. Other types, such \
-           as composites and arrays of enums, remain text until the source restarts. In JSON such a value is a \
-           string, and its keyed hash can differ from that of its binary form.",
-    next: "Exclude the table if other tables use such types in keys, in hashed columns or in JSON output. If a \
+           as composites and arrays of enums, remain text until the source restarts, while dump rows have them \
+           in binary format. One value can then have two forms in a consumer or sink, also as a key or a keyed hash.",
+    next: "Exclude the named table if others use such types in keys, in hashed columns or in JSON output; then pause \
+           and resume the source, and resync its sinks. If a \
            composite contains money, give each replica's database the source's lc_monetary.",
 };
 
@@ -676,7 +677,8 @@ pub const PARTITIONS_RENAMED: ErrorCode = ErrorCode {
     text: "The publication's publish_via_partition_root option was changed. When it is on, rows carry the \
            name of the partitioned table. When it is off, they carry the name of their partition. \
            Consumers that filter on the previous name receive none of these rows.",
-    next: "Run the statement shown in the warning, or update the consumers.",
+    next: "Run the statement shown in the warning, or update the consumers. Then dump the partitioned tables to each consumer \
+           that has missed rows, and resync them in each sink.",
 };
 
 pub const DETACH_UNFINISHED: ErrorCode = ErrorCode {

@@ -12,7 +12,10 @@
 //!   it. The exception is a table that the event triggers tried to publish.
 //! - Tables are added only to a publication that pgcapture created.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    iter::successors,
+};
 
 use crate::{
     dump::TableName,
@@ -31,12 +34,16 @@ pub struct TableWatch {
     previous: Option<PreviousPoll>,
     /// Tables that the server refused to publish.
     refused: BTreeSet<u32>,
+    /// [`Outcome::joined`], until the stream has reported these tables.
+    joined: BTreeSet<TableName>,
 }
 
 #[derive(Clone, Debug)]
 struct PreviousPoll {
     /// Tables that were captured.
     captured: BTreeMap<u32, TableName>,
+    /// Tables that were not published, and that the node did not try to add. The value is whether they were selected.
+    unpublished: BTreeMap<u32, bool>,
     /// Capturable tables that are deliberately not captured.
     excluded: BTreeSet<u32>,
     /// Tables that are no longer in an administrator's publication.
@@ -44,6 +51,8 @@ struct PreviousPoll {
     /// The changes that an administrator's publication omitted at the first poll, which count as
     /// intentional.
     intended: Partial,
+    /// The changes that the publication omitted.
+    partial: Partial,
     /// The value of `publish_via_partition_root` at the first poll.
     via_root: bool,
 }
@@ -71,6 +80,8 @@ pub struct PublicationSnapshot<'a> {
 pub struct Outcome {
     /// Tables to add to the publication automatically.
     pub add: Vec<TableName>,
+    /// Tables that a user has published, or of which the publication now sends more operations, rows or columns. The stream lacks their earlier changes.
+    pub joined: Vec<TableName>,
     /// Selected tables whose changes are not captured.
     pub missing: Vec<Missing>,
     /// Tables that the event triggers have removed from the publication for `SET UNLOGGED`.
@@ -128,7 +139,9 @@ impl TableWatch {
                 .iter()
                 .map(|table| missing_again(table, found.publication)),
         );
+        let unpublished = self.note_joined(found, &missing, &add);
         let partial = Partial::of(found);
+        self.note_widened(&partial, &captured);
         let via_root = self.previous.as_ref().map(|known| known.via_root);
         let via_root = via_root.unwrap_or(found.publication.via_root);
         let intended = match self.previous.take() {
@@ -139,13 +152,16 @@ impl TableWatch {
         let is_meant = partial == intended;
         self.previous = Some(PreviousPoll {
             captured,
+            unpublished,
             excluded,
             removed,
             intended,
+            partial: partial.clone(),
             via_root,
         });
         Outcome {
             add,
+            joined: self.joined.iter().cloned().collect(),
             missing,
             made_unlogged: made_unlogged(found),
             partial: if is_meant {
@@ -155,6 +171,59 @@ impl TableWatch {
             },
             restore_via_root: restore_via_root(found, via_root),
         }
+    }
+
+    /// Records that the stream has reported the latest [`Outcome::joined`].
+    pub fn mark_reported(&mut self) {
+        self.joined.clear();
+    }
+
+    /// Finds the tables that a user has published since the previous poll. Returns the new [`PreviousPoll::unpublished`].
+    fn note_joined(
+        &mut self,
+        found: &PublicationSnapshot<'_>,
+        missing: &[Missing],
+        add: &[TableName],
+    ) -> BTreeMap<u32, bool> {
+        let captured: BTreeSet<_> = found.coverage.captured.iter().map(|it| &it.table).collect();
+        let missing: BTreeSet<_> = missing.iter().map(|it| &it.table).collect();
+        let add: BTreeSet<_> = add.iter().collect();
+        let tables: BTreeMap<_, _> = found.tables.iter().map(|it| (it.oid, it)).collect();
+        let mut unpublished = BTreeMap::new();
+        for table @ Table { oid, name, .. } in found.tables {
+            let mut ancestry = successors(Some(table), |it| tables.get(&it.parent?).copied());
+            if found.publication.holds(table) {
+                // `source set` reports the tables that it selects and publishes at once.
+                let is_by_user = |was_selected: &bool| {
+                    *was_selected || !captured.contains(name) || found.selection.tables.is_empty()
+                };
+                let before = self
+                    .previous
+                    .as_ref()
+                    .and_then(|it| it.unpublished.get(oid));
+                self.joined
+                    .extend(before.is_some_and(is_by_user).then(|| name.clone()));
+            } else if !add.contains(name) && !ancestry.any(|it| found.publication.holds(it)) {
+                unpublished.insert(*oid, missing.contains(name));
+            }
+        }
+        unpublished
+    }
+
+    /// Finds the tables of which the publication sends more operations, rows or columns than at the previous poll.
+    fn note_widened(&mut self, now: &Partial, captured: &BTreeMap<u32, TableName>) {
+        let Some(before) = self.previous.as_ref().map(|it| &it.partial) else {
+            return;
+        };
+        let has_more_operations = before
+            .operations
+            .iter()
+            .any(|it| !now.operations.contains(it));
+        let is_wider = |name: &&TableName| {
+            has_more_operations || before.filtered.contains(name) && !now.filtered.contains(name)
+        };
+        self.joined
+            .extend(captured.values().filter(is_wider).cloned());
     }
 
     /// Records tables that the server refused to publish. They are reported from now on and are not

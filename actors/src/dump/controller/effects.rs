@@ -59,15 +59,17 @@ async fn resolve_table_again(
     first: Option<String>,
 ) -> Result<(ResolvedTable, Option<String>), DumpError> {
     let (name, pin) = (&table.heap.name, table.wanted.pin());
-    let mut targets: Vec<ReadTarget> = targets::of_source(state, &dump.source, first.as_deref())
-        .map_err(|error| match error {
-            // A dump source may be added again, so the dump waits.
-            TargetError::NoReplica(error) => DumpError {
-                retry_policy: RangeRetryPolicy::Retry,
-                ..error
+    let mut targets: Vec<ReadTarget> =
+        targets::of_source(state, &dump.source, &dump.consumer, first.as_deref()).map_err(
+            |error| match error {
+                // A dump source may be added again, so the dump waits.
+                TargetError::NoReplica(error) => DumpError {
+                    retry_policy: RangeRetryPolicy::Retry,
+                    ..error
+                },
+                TargetError::NoSource(error) => error,
             },
-            TargetError::NoSource(error) => error,
-        })?;
+        )?;
     targets.retain(|target| pin.is_some() || !target.replica.is_logical());
     let (mut found, spread) =
         spread::resolve_tables(hub, targets, &[name.to_string()], false).await?;

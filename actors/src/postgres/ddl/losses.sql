@@ -1,4 +1,5 @@
--- Reports DDL that cannot reach the stream, so that replicas halt instead of applying later rows to an outdated schema.
+-- Reports what a publication has kept from the stream. For DDL, replicas then halt instead of applying later rows to an outdated
+-- schema. For rows, they copy the table again.
 
 -- Writes a row without a statement, at which only the replicas of one publication halt.
 CREATE OR REPLACE FUNCTION pgcapture.report_missed(publication_name text, tag text, cause text)
@@ -71,5 +72,60 @@ BEGIN
             'Its logical replicas halt here.'::text);
         PERFORM pgcapture.report_missed(listed.pubname::text, 'ALTER PUBLICATION'::text, 'unlisted'::text);
     END LOOP;
+END
+$function$;
+
+-- Returns the publications that a source with DDL capture may read.
+CREATE OR REPLACE FUNCTION pgcapture.source_publications()
+RETURNS oid[] LANGUAGE sql STABLE AS $function$
+    SELECT pgcapture.ddl_publications()
+        || ARRAY(SELECT oid FROM pg_publication WHERE puballtables OR oid IN (SELECT publication FROM pgcapture.ddl_patterns))
+$function$;
+
+-- Reports all tables of a publication once it sends every kind of change again. State of kind `partial` lists the
+-- publications that do not. pg_publication_tables is avoided, because it locks the tables.
+CREATE OR REPLACE FUNCTION pgcapture.check_operations(publication oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    noted constant tid[] := ARRAY(SELECT ctid FROM pgcapture.ddl_state WHERE kind = 'partial' AND object = publication);
+    schemas oid[] := '{}';
+BEGIN
+    IF EXISTS (SELECT FROM pg_publication WHERE oid = publication AND NOT (pubinsert AND pubupdate AND pubdelete AND pubtruncate))
+    THEN
+        INSERT INTO pgcapture.ddl_state (kind, object) SELECT 'partial', publication WHERE noted = '{}';
+    ELSIF noted <> '{}' THEN
+        IF current_setting('server_version_num')::int >= 150000 THEN
+            schemas := ARRAY(SELECT pnnspid FROM pg_publication_namespace WHERE pnpubid = publication);
+        END IF;
+        PERFORM pgcapture.report_stale(c.oid, pubname::text) FROM pg_publication p, pg_class c
+        WHERE p.oid = publication AND (c.oid IN (SELECT prrelid FROM pg_publication_rel WHERE prpubid = publication)
+            OR relkind IN ('r', 'p') AND relpersistence = 'p' AND c.oid >= 16384
+            AND (puballtables OR relnamespace = ANY (schemas)) AND NOT (relispartition AND (puballtables
+                OR (SELECT root.relnamespace FROM pg_class root WHERE root.oid = pg_partition_root(c.oid)) = ANY (schemas))));
+        PERFORM pgcapture.forget_rows(noted);
+    END IF;
+END
+$function$;
+
+-- Reports the tables that the running statement has published through their schema: the table `moved` by SET SCHEMA, or else
+-- the tables of the schemas that ALTER PUBLICATION has added.
+CREATE OR REPLACE FUNCTION pgcapture.report_schema_members(moved oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    added oid[];
+BEGIN
+    IF current_setting('server_version_num')::int < 150000 THEN
+        RETURN;
+    END IF;
+    added := ARRAY(SELECT objid FROM pg_event_trigger_ddl_commands() WHERE classid = 'pg_publication_namespace'::regclass);
+    IF moved IS NULL AND added = '{}' THEN
+        RETURN;
+    END IF;
+    PERFORM pgcapture.report_stale(c.oid, pubname::text)
+    FROM pg_publication_namespace s JOIN pg_publication p ON p.oid = pnpubid JOIN pg_class c ON relnamespace = pnnspid
+    WHERE (c.oid = moved OR s.oid = ANY (added)) AND p.oid = ANY (pgcapture.source_publications())
+    AND relkind IN ('r', 'p') AND relpersistence = 'p'
+    AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = c.oid)
+    AND NOT (relispartition AND pnnspid = (SELECT root.relnamespace FROM pg_class root WHERE root.oid = pg_partition_root(c.oid)));
 END
 $function$;

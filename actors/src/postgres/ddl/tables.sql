@@ -501,24 +501,6 @@ BEGIN
 END
 $function$;
 
--- Reports all tables of a publication once it sends every kind of change again. State of kind `partial` lists the
--- publications that do not.
-CREATE OR REPLACE FUNCTION pgcapture.check_operations(publication oid)
-RETURNS void LANGUAGE plpgsql AS $function$
-DECLARE
-    noted constant tid[] := ARRAY(SELECT ctid FROM pgcapture.ddl_state WHERE kind = 'partial' AND object = publication);
-BEGIN
-    IF EXISTS (SELECT FROM pg_publication WHERE oid = publication AND NOT (pubinsert AND pubupdate AND pubdelete AND pubtruncate))
-    THEN
-        INSERT INTO pgcapture.ddl_state (kind, object) SELECT 'partial', publication WHERE noted = '{}';
-    ELSIF noted <> '{}' THEN
-        PERFORM pgcapture.report_stale(prrelid, pubname::text)
-        FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid WHERE prpubid = publication;
-        PERFORM pgcapture.forget_rows(noted);
-    END IF;
-END
-$function$;
-
 -- Returns the table of an ALTER TABLE, followed by the descendants that its SET EXPRESSION also changes.
 CREATE OR REPLACE FUNCTION pgcapture.altered_tables(id oid, words text)
 RETURNS oid[] LANGUAGE plpgsql STABLE AS $function$
@@ -589,6 +571,11 @@ BEGIN
             AND (position(lower(reader) IN words) > 0 OR words ~ '(current|session)_(user|role)')));
     ELSIF TG_TAG IN ('ALTER PUBLICATION', 'DROP PUBLICATION') THEN
         PERFORM set_config('pgcapture.ddl_publications', pgcapture.ddl_publications()::text, true);
+        -- A publication may have been created without some operations.
+        PERFORM pgcapture.check_operations(oid) FROM pg_publication
+        WHERE TG_TAG = 'ALTER PUBLICATION' AND oid = ANY (pgcapture.source_publications())
+        AND NOT (pubinsert AND pubupdate AND pubdelete AND pubtruncate)
+        AND position(lower(pubname) IN lower(concat(stack, current_query()))) > 0;
         -- The statement expects every captured table in the publication itself.
         PERFORM pgcapture.move_tables(oid, '2 s'::interval) FROM pg_publication
         WHERE oid IN (SELECT publication FROM pgcapture.ddl_patterns)
@@ -619,7 +606,10 @@ BEGIN
         PERFORM pgcapture.report_made(id);
         -- record_ddl() has run before the table existed.
         PERFORM pgcapture.remember_owners(false);
-    ELSIF tag = 'ALTER TABLE' THEN
+    ELSIF tag = 'ALTER TABLE' AND words ~* '[[:<:]]set[[:space:]]+schema[[:>:]]' THEN
+        PERFORM pgcapture.report_schema_members(id);
+    END IF;
+    IF tag = 'ALTER TABLE' THEN
         -- An attached partition brings its rows into a publication.
         PERFORM pgcapture.report_stale(leaf.relid::oid, pubname::text)
         FROM (SELECT inhrelid FROM pg_inherits WHERE inhparent = id AND pgcapture.is_recent(xmin)
@@ -726,7 +716,8 @@ BEGIN
         AND NOT EXISTS (SELECT FROM pg_publication_rel other
             WHERE other.prrelid = r.prrelid AND other.oid <> r.oid AND pgcapture.main_publication(other.prpubid) = p.oid);
         PERFORM pgcapture.check_operations(objid) FROM pg_event_trigger_ddl_commands()
-        WHERE classid = 'pg_publication'::regclass AND objid IN (SELECT publication FROM pgcapture.ddl_patterns);
+        WHERE classid = 'pg_publication'::regclass AND objid = ANY (pgcapture.source_publications());
+        PERFORM pgcapture.report_schema_members(NULL::oid);
     ELSIF pgcapture.is_own_statement(stack) THEN
         RETURN;
     ELSIF TG_TAG IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE') THEN

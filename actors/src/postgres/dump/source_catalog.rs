@@ -12,6 +12,7 @@ use crate::postgres::{
     Config, Connection, PgError, Replication, Row,
     apply::readers::grant_to_owner_sql,
     catalog::{publication_tables, tables_fingerprint},
+    ddl::{DdlRecorder, ddl_capture},
     quote_literal,
 };
 
@@ -41,6 +42,12 @@ impl SourceCatalog {
             source,
             fingerprint: None,
         })
+    }
+
+    /// Returns whether the publication delivers the source's DDL.
+    pub async fn captures_ddl(&mut self, publication: &str) -> Result<bool, PgError> {
+        let capture = ddl_capture(&mut self.source, publication).await?;
+        Ok(capture.captured_by() != DdlRecorder::Disabled)
     }
 
     /// Updates the replica's copy if the source's catalog has changed. The replica holds the tables

@@ -1,5 +1,5 @@
-//! Syncs the source catalog data that dumps need into a logical replica. A failure here does not
-//! affect applying changes.
+//! Polls the source's catalog for a logical replica: syncs the data that dumps need into the replica, and notices periods without
+//! DDL capture. A failure here does not affect applying changes.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -58,11 +58,17 @@ async fn poll_until_error(
         let mut catalog = SourceCatalog::open(&sources.connection_of(&source)?).await?;
         while sources.get(&follower.source)? == source {
             let started = Instant::now();
-            let synced = timeout(
-                POLL_TIMEOUT,
-                catalog.sync(&replica, &source.publication, &held),
-            )
-            .await;
+            let poll = async {
+                let is_captured = catalog.captures_ddl(&source.publication).await?;
+                // After a switchover, the response may be about the other database.
+                if sources.get(&follower.source)? == source {
+                    sources
+                        .observe_ddl_capture(&follower.name, is_captured)
+                        .await?;
+                }
+                Ok::<_, SourceError>(catalog.sync(&replica, &source.publication, &held).await?)
+            };
+            let synced = timeout(POLL_TIMEOUT, Box::pin(poll)).await;
             let synced = synced.map_err(|_elapsed| SourceError::Postgres {
                 error_code: &REPLICA_UNREACHABLE,
                 text: format!("the source or the replica did not respond within {POLL_TIMEOUT:?}"),

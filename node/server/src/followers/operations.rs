@@ -87,7 +87,8 @@ impl Followers {
             .await?;
         let source_config = self.sources.connection_of(&source)?;
         let config = spec.connection()?;
-        let plan = check(&spec.follower, &source, &source_config, &config).await;
+        let mut plan = check(&spec.follower, &source, &source_config, &config).await;
+        plan.checks.extend(self.check_no_gap(&source.name));
         let is_wanted = !plan.has_errors() && !dry_run;
         let checks = plan.checks;
         if !is_wanted {
@@ -113,6 +114,15 @@ impl Followers {
         );
         let follower = Some(follower);
         Ok(AddedFollower { checks, follower })
+    }
+
+    /// A replica whose initial copy is older than the end of a gap would halt at that gap.
+    fn check_no_gap(&self, source: &str) -> Option<Check> {
+        self.state().sources.get(source)?.open_gap()?;
+        let text =
+            format!("source {source} has stopped at a gap, at which a new replica would halt too");
+        let next = format!("first run: pgcapture source resume {source} --accept-gap");
+        Some(Check::with_code(CheckSeverity::Error, &codes::apply::GAP, text).next(next))
     }
 
     /// If the name is taken, returns the existing replica when its definition matches, and an error

@@ -68,9 +68,19 @@ impl Followers {
             });
         }
         let tables = self.matching_tables(&follower, wanted).await?;
-        let (target, id) = (self.connection_of(&follower)?, follower.log_id());
+        self.request_recopies(&follower, &tables).await?;
+        Ok(tables)
+    }
+
+    pub(super) async fn request_recopies(
+        &self,
+        follower: &Follower,
+        tables: &[TableName],
+    ) -> Result<(), SourceError> {
+        let name = follower.name.as_str();
+        let (target, id) = (self.connection_of(follower)?, follower.log_id());
         let mut absent = Vec::new();
-        for table in &tables {
+        for table in tables {
             if repair::request_recopy(&target, &id, &table.schema, &table.table).await? {
                 tracing::info!(replica = name, %table, "requested a new copy of a table");
             } else {
@@ -82,7 +92,7 @@ impl Followers {
             self.act(name, FollowerAction::Resume).await?;
         }
         if absent.is_empty() {
-            return Ok(tables);
+            return Ok(());
         }
         Err(SourceError::Checks {
             error_code: &codes::verify::NO_TABLE,

@@ -46,7 +46,9 @@ impl Followers {
         options: VerifyOptions,
         progress: watch::Sender<VerifyProgress>,
     ) -> Result<Verification, SourceError> {
-        let follower = self.state().follower(name)?.clone();
+        let before = self.state();
+        let follower = before.follower(name)?.clone();
+        let is_complete = options.tables.is_empty() && options.compares_schema;
         let source = self.sources.get(&follower.source)?;
         let watched = Watched {
             followers: self,
@@ -85,18 +87,11 @@ impl Followers {
         };
         let found = Box::pin(verifier.run()).await;
         let found = found.map_err(|error| rejected(error.error_code(), with_causes(&error)))?;
-        let summary = found.summary();
-        if found.is_equal() {
-            tracing::info!(replica = name, summary, "verified a replica");
-        } else {
-            let ErrorCode { code, next, .. } = codes::DIFFERENT;
-            tracing::warn!(
-                replica = name,
-                code,
-                next,
-                summary,
-                "a replica differs from its source"
-            );
+        log_result(name, &found);
+        if is_complete && found.is_equal() {
+            self.sources
+                .change_spec(self.state().mark_verified(name, &before))
+                .await?;
         }
         Ok(found)
     }
@@ -114,6 +109,22 @@ impl Followers {
         let started = running.wait_for(|all| current(all).is_some());
         let all = timeout(START_TIMEOUT, started).await.ok()?.ok()?;
         current(&all)
+    }
+}
+
+fn log_result(name: &str, found: &Verification) {
+    let summary = found.summary();
+    if found.is_equal() {
+        tracing::info!(replica = name, summary, "verified a replica");
+    } else {
+        let ErrorCode { code, next, .. } = codes::DIFFERENT;
+        tracing::warn!(
+            replica = name,
+            code,
+            next,
+            summary,
+            "a replica differs from its source"
+        );
     }
 }
 

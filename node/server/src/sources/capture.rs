@@ -6,19 +6,19 @@
 
 use std::{collections::BTreeSet, mem, time::Duration};
 
-use pgcapture_actors::causes::with_causes;
 use pgcapture_actors::postgres::{
     Connection, PgError,
     catalog::{self, mark_slot_sql, pglogical::selection_of_slot, published_tables},
-    ddl::unrecorded,
-    ddl::{ddl_capture, set_patterns_sql},
-    publication_switch::{report_stale, wider_tables},
+    ddl::{DdlRecorder, ddl_capture, report_stale_sql, set_patterns_sql, unrecorded},
+    publication_switch::wider_tables,
     quote_ident,
 };
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
     apply::upgrade::listed,
-    cluster::{Command, NewPublication, Proposal, Source, SourceChange},
+    cluster::{
+        Command, NewPublication, PROTOCOL_JOB_SPECS, Proposal, Source, SourceChange, SwitchReport,
+    },
     codes::{node, source as codes},
     dump::TableName,
     lsn::Lsn,
@@ -27,7 +27,7 @@ use pgcapture_engine::{
         Coverage, Publication, Table, TableSpec, changes, create_publication, evaluate,
     },
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{SourceError, SourcePlan, Sources};
 
@@ -87,7 +87,16 @@ impl Sources {
                 if !is_ours && after.tables == before.tables {
                     changes.add.clear();
                 }
-                plan.sql.extend(changes.statements(name));
+                let mut statements = changes.statements(name);
+                // A switch has its own report.
+                if !is_other
+                    && ddl_capture(connection, name).await?.recorder != DdlRecorder::Triggers
+                    && let Some(add) = statements.first_mut().filter(|_| !changes.add.is_empty())
+                {
+                    // One string is one transaction.
+                    *add = format!("{add}; {}", report_stale_sql(&changes.add, name));
+                }
+                plan.sql.extend(statements);
                 if !changes.drop.is_empty() {
                     let remaining = changes.without_dropped(found, &tables);
                     let former =
@@ -166,6 +175,54 @@ impl Sources {
         Ok(coverage)
     }
 
+    /// Stores the report of the tables whose changes the previous publication has omitted. Call this before the switch is committed.
+    pub(super) async fn store_switch_report(
+        &self,
+        before: &Source,
+        after: &Source,
+        connection: &mut Connection,
+        plan: &mut SourcePlan,
+    ) -> Result<(), SourceError> {
+        let (name, tables) = (
+            &after.name,
+            wider_tables(connection, &after.publication, &before.publication).await?,
+        );
+        let mut state = self.consensus.state();
+        let is_delivered = state.wait_for(|state| state.due_switch_report(name).is_none());
+        if !timeout(CATCH_UP_TIMEOUT, is_delivered)
+            .await
+            .is_ok_and(|it| it.is_ok())
+        {
+            return Err(SourceError::Checks {
+                error_code: &node::CONFLICT,
+                text: "the source has not yet reported the tables that its previous publication omitted".to_owned(),
+                next: "see the node's log for the cause, and run the same command again when the source is following".to_owned(),
+            });
+        }
+        if tables.is_empty() {
+            let abandoned = state.borrow().switch_report(name);
+            return self
+                .change_spec(abandoned.map(|_| SwitchReport::change(name, None)))
+                .await;
+        }
+        let text = format!("the stream lacks earlier changes of {}", names(&tables));
+        let check = Check::with_code(CheckSeverity::Warning, &codes::TABLES_MISSING, text);
+        if state.borrow().protocol() < PROTOCOL_JOB_SPECS {
+            let next = "dump them to each consumer, and recopy them on each logical replica; older nodes cannot notify replicas";
+            plan.checks.push(check.next(next));
+            return Ok(());
+        }
+        plan.checks.push(
+            check.next("dump them to each consumer; logical replicas and sinks are notified"),
+        );
+        let report = SwitchReport {
+            publication: after.publication.clone(),
+            tables: Some(tables),
+        };
+        self.change_spec(Some(SwitchReport::change(name, Some(&report))))
+            .await
+    }
+
     /// Commits the change of tables, publication or gap policy to the cluster state.
     pub(super) async fn commit_capture(
         &self,
@@ -197,54 +254,6 @@ fn command(before: &Source, after: &Source, is_ours: bool) -> Option<Command> {
     (change != SourceChange::default()).then_some(Command::ChangeSource { name, change })
 }
 
-/// A switch to another publication, which may capture more or less than the previous one.
-pub(super) struct Switch {
-    connection: Connection,
-    publication: String,
-    /// The tables of which the previous publication has omitted changes.
-    incomplete: Vec<TableName>,
-}
-
-impl Switch {
-    pub(super) async fn compare(
-        mut connection: Connection,
-        before: &Source,
-        after: &Source,
-    ) -> Result<Self, PgError> {
-        Ok(Self {
-            incomplete: wider_tables(&mut connection, &after.publication, &before.publication)
-                .await?,
-            publication: after.publication.clone(),
-            connection,
-        })
-    }
-
-    /// Call this once the source reads the new publication, so that a new copy of a table misses no change.
-    pub(super) async fn report(mut self, plan: &mut SourcePlan) {
-        if self.incomplete.is_empty() {
-            return;
-        }
-        let manual = "dump them to each consumer, resync them in each sink, and recopy them on each logical replica";
-        let next =
-            match report_stale(&mut self.connection, &self.publication, &self.incomplete).await {
-                Ok(true) => {
-                    "dump them to each consumer; logical replicas and sinks are notified".to_owned()
-                }
-                Ok(false) => manual.to_owned(),
-                Err(error) => format!(
-                    "{manual}, because they could not be notified: {}",
-                    with_causes(&error)
-                ),
-            };
-        let text = format!(
-            "the stream lacks earlier changes of {}",
-            names(&self.incomplete)
-        );
-        let check = Check::with_code(CheckSeverity::Warning, &codes::TABLES_MISSING, text);
-        plan.checks.push(check.next(next));
-    }
-}
-
 /// Warns of the tables of which the source's next publication omits changes.
 async fn warn_of_narrower(
     connection: &mut Connection,
@@ -261,6 +270,15 @@ async fn warn_of_narrower(
         );
         plan.warn(&codes::TABLES_DROPPED, text);
     }
+    if ddl_capture(connection, old).await?.is_published
+        && !ddl_capture(connection, new).await?.is_published
+    {
+        let text =
+            format!("publication {new} lacks pgcapture.ddl_logs, so DDL is no longer captured");
+        let check = Check::with_code(CheckSeverity::Warning, &codes::TABLES_DROPPED, text);
+        plan.checks
+            .push(check.next(format!("run `pgcapture source ddl install {}`", after.name)));
+    }
     Ok(())
 }
 
@@ -274,7 +292,7 @@ pub(super) async fn prepare_switch(
     after: &Source,
     is_ours: bool,
 ) -> Result<(), SourceError> {
-    wait_until_read(connection, &after.slot).await?;
+    wait_until_read(connection, after).await?;
     if !is_ours {
         return Ok(());
     }
@@ -284,15 +302,15 @@ pub(super) async fn prepare_switch(
     let statements = plan.map(|plan| plan.statements).unwrap_or_default();
     if !statements.is_empty() {
         connection.batch_execute(&statements.join("; ")).await?;
-        wait_until_read(connection, &after.slot).await?;
+        wait_until_read(connection, after).await?;
     }
     Ok(())
 }
 
 /// Waits until the slot has consumed all transactions that were committed or started before now.
 /// The current publications then cover all remaining WAL.
-async fn wait_until_read(connection: &mut Connection, slot: &str) -> Result<(), SourceError> {
-    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+async fn wait_until_read(connection: &mut Connection, source: &Source) -> Result<(), SourceError> {
+    let (slot, deadline) = (&source.slot, Instant::now() + CATCH_UP_TIMEOUT);
     let mark = catalog::WriteBarrier::of(connection).await?;
     let mut until: Option<Lsn> = None;
     loop {
@@ -304,8 +322,12 @@ async fn wait_until_read(connection: &mut Connection, slot: &str) -> Result<(), 
         if until.is_some_and(|until| read.is_some_and(|read| read >= until)) {
             return Ok(());
         }
-        if Instant::now() > deadline {
+        if source.paused || Instant::now() > deadline {
             let (error_code, what) = match until {
+                _ if source.paused => (
+                    &node::CONFLICT,
+                    "it is paused, and reads its pending changes only after `pgcapture source resume`",
+                ),
                 Some(_) => (
                     &node::CONFLICT,
                     "timed out waiting for the source to read its pending changes",

@@ -29,7 +29,7 @@ use pgcapture_engine::{
 
 use super::{
     Change, Secrets, SourceError, SourcePlan, Sources,
-    capture::{Switch, prepare_switch},
+    capture::prepare_switch,
     login::{connection, is_same_address, is_same_database, with_user},
     same_server,
 };
@@ -437,12 +437,12 @@ impl Sources {
             plan.warn_of_late_tables(source, &mirrored);
         }
         let (before, after) = (&wanted.before, &wanted.source);
-        let mut switch = None;
         if before.publication != after.publication {
             let mut connection =
                 Connection::connect(&wanted.connection(&self.secrets)?, Replication::Off).await?;
             prepare_switch(&mut connection, after, wanted.is_publication_ours).await?;
-            switch = Some(Switch::compare(connection, before, after).await?);
+            self.store_switch_report(before, after, &mut connection, plan)
+                .await?;
         }
         let name = wanted.source.name.clone();
         let must_reconnect = wanted.changes_connection();
@@ -483,9 +483,6 @@ impl Sources {
         self.retry_now(&name);
         if !wanted.before.paused {
             self.wait_for_first_status(&name).await;
-        }
-        if let Some(switch) = switch {
-            switch.report(plan).await;
         }
         Ok(())
     }

@@ -2,6 +2,9 @@
 //!
 //! The setting exists only in the source's database, not in the cluster state.
 
+use std::sync::Arc;
+
+use jiff::Timestamp;
 use pgcapture_actors::{
     causes::with_causes,
     postgres::{
@@ -16,6 +19,8 @@ use pgcapture_actors::{
 use pgcapture_engine::{cluster::Source, codes};
 
 use super::{SourceError, Sources, setup::first_line};
+
+const LOCK_NOT_AVAILABLE: &str = "55P03";
 
 impl Sources {
     /// Fails unless the DDL of an existing source is captured.
@@ -74,7 +79,30 @@ impl Sources {
         let run = change_ddl_capture(&mut connection, &sql.join(";\n")).await;
         run.map_err(|error| refused(&error, name, captured))?;
         mirror(&mut connection, &source.slot, &source.publication).await?;
+        // A replica's own poll misses a period that is short, or during which the replica is paused.
+        let state = Arc::clone(&self.consensus.state().borrow());
+        for follower in state.followers.values().filter(|it| it.source == name) {
+            if now.captured_by() == DdlRecorder::Disabled {
+                self.observe_ddl_capture(&follower.name, false).await?;
+            }
+            self.observe_ddl_capture(&follower.name, captured).await?;
+        }
         Ok(sql)
+    }
+
+    /// Records for a logical replica whether its source's DDL is captured now.
+    pub(crate) async fn observe_ddl_capture(
+        &self,
+        replica: &str,
+        is_captured: bool,
+    ) -> Result<(), SourceError> {
+        let now = format!("{:.0}", Timestamp::now());
+        let change =
+            self.consensus
+                .state()
+                .borrow()
+                .observe_ddl_capture(replica, is_captured, &now);
+        self.change_spec(change).await
     }
 }
 
@@ -122,8 +150,9 @@ fn refused(error: &PgError, name: &str, captured: bool) -> SourceError {
     SourceError::Checks {
         error_code: &codes::source::DDL_MISSING,
         text: format!("nothing was changed: {}", with_causes(error)),
-        next: format!(
-            "ask a database administrator to run the SQL that this command prints: {print}"
-        ),
+        next: match error.has_sqlstate(LOCK_NOT_AVAILABLE) {
+            true => "run the command again when long transactions have ended, such as pg_dump or a replica's initial copy".to_owned(),
+            false => format!("ask a database administrator to run the SQL that this command prints: {print}"),
+        },
     }
 }

@@ -110,7 +110,7 @@ impl Sources {
     ///
     /// Returns immediately once another node owns the source, because only the owner knows its
     /// status.
-    pub(super) async fn wait_for_first_status(&self, name: &str) {
+    pub(crate) async fn wait_for_first_status(&self, name: &str) {
         let mut state = self.consensus.state();
         let is_elsewhere = |state: &Arc<State>| {
             let owner = state.owner(name);

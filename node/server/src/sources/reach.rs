@@ -5,7 +5,7 @@
 //! because each probe costs it a process.
 //!
 //! An accepted connection is sufficient. The agent checks the login, which is the same on every
-//! node. The exception is the end of a switchover; see [`super::unfencing`].
+//! node. The exception is the end of a switchover; see [`pgcapture_engine::cluster::UnfenceAttempts`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,6 +15,7 @@ use std::{
 
 use futures_util::StreamExt as _;
 use pgcapture_actors::{
+    clock,
     consensus::Leadership,
     postgres::{Config, Host},
 };
@@ -140,7 +141,8 @@ impl Sources {
 
     /// Records an attempt to lift a source's fence at the end of the switchover `began_at`.
     pub(crate) fn record_unfence(&self, name: &str, began_at: PgTime, has_failed: bool) {
-        self.unfence_attempts.record(name, began_at, has_failed);
+        self.unfence_attempts()
+            .record(name, began_at, has_failed.then(clock::now));
         // The next probe can be seconds away.
         self.report.send_if_modified(|report| match has_failed {
             true => report.unreachable.insert(name.to_owned()),
@@ -154,7 +156,11 @@ impl Sources {
         while !stop.is_cancelled() {
             let current = Arc::clone(&state.borrow_and_update());
             let mut unreachable = unreachable(&current).await;
-            unreachable.extend(self.unfence_attempts.failed_sources(&state.borrow()));
+            let current = Arc::clone(&state.borrow());
+            unreachable.extend(
+                self.unfence_attempts()
+                    .failed_sources(&current, clock::now()),
+            );
             let pause = if unreachable.is_empty() {
                 PROBE_INTERVAL
             } else {

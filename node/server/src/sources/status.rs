@@ -1,6 +1,10 @@
 //! Source status for the API, metrics and readiness.
 
-use std::{collections::BTreeMap, sync::PoisonError, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
 
 use pgcapture_actors::{
     agent::{AgentState, AgentStatus, Diagnostic},
@@ -104,10 +108,10 @@ impl Sources {
     }
 
     fn blocked_writes_warning(&self, name: &str) -> Option<Diagnostic> {
-        let state = self.consensus.state();
+        let state = Arc::clone(&self.consensus.state().borrow());
         let blocked = self
-            .unfence_attempts
-            .blocked_for(&state.borrow(), name, clock::now())?;
+            .unfence_attempts()
+            .blocked_for(&state, name, clock::now())?;
         let text = format!(
             "a switchover has blocked writes for {}",
             human_duration(blocked)

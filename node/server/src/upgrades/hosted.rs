@@ -30,10 +30,6 @@ struct Running {
     _task: Task<()>,
 }
 
-fn in_progress<'a>(state: &'a State, name: &str) -> Option<&'a Switchover> {
-    state.sources.get(name)?.upgrade.as_ref()?.in_progress()
-}
-
 impl JobKind for Switchovers {
     type Running = Running;
 
@@ -59,17 +55,21 @@ impl JobKind for Switchovers {
     }
 
     fn is_current(&self, name: &str, running: &Running, state: &State) -> bool {
-        in_progress(state, name).is_some_and(|it| it.began_at == running.began_at)
+        state
+            .switchover_in_progress(name)
+            .is_some_and(|it| it.began_at == running.began_at)
     }
 
     async fn start(&self, name: &str, state: &State) -> Started<Running> {
-        in_progress(state, name).map_or(Started::Done, |switchover| {
-            let run = self.upgrades.prepare_run(name, switchover);
-            Started::Running(Running {
-                began_at: switchover.began_at,
-                _task: spawn(TaskKind::Followers, name, run.run(self.stop.clone())),
+        state
+            .switchover_in_progress(name)
+            .map_or(Started::Done, |switchover| {
+                let run = self.upgrades.prepare_run(name, switchover);
+                Started::Running(Running {
+                    began_at: switchover.began_at,
+                    _task: spawn(TaskKind::Followers, name, run.run(self.stop.clone())),
+                })
             })
-        })
     }
 
     fn prune(&self, state: &State) {
@@ -131,8 +131,11 @@ impl Run {
     async fn cancelled(&self) {
         let is_given_up = |it: &Switchover| it.phase == Phase::Opening && it.failure.is_some();
         let mut state = self.upgrades.consensus.state();
-        let given_up =
-            state.wait_for(|state| in_progress(state, &self.name).is_none_or(is_given_up));
+        let given_up = state.wait_for(|state| {
+            state
+                .switchover_in_progress(&self.name)
+                .is_none_or(is_given_up)
+        });
         // A closed cluster state channel also aborts the switchover.
         drop(given_up.await);
     }

@@ -46,7 +46,9 @@ async fn an_unlogged_table_a_partition_identity_and_a_disabled_trigger_are_repor
     until_warnings(&[]).await?;
 
     node.run(
-        "source ddl remove shop # no longer receives DDL\nsource ddl install shop # replica verify",
+        "source ddl remove shop # no longer receives DDL
+         source ddl install shop # replica verify
+         cluster health # PGC-A19 … DDL was not captured",
     )
     .await
     .map(drop)

@@ -2,12 +2,16 @@
 
 use std::fs;
 
-use pgcapture_harness::{Result, until};
+use pgcapture_harness::{
+    Result,
+    targets::webhook::{Receiver, SECRET},
+    until,
+};
 use serde_json::Value;
 
 use crate::support::{
     advice::printed,
-    sinks::{ADD_DUMP_SOURCE, FILLED, JSON, ROWS_OF_T, SinkFixture, until_settled},
+    sinks::{ADD_DUMP_SOURCE, FILLED, JSON, ROWS_OF_T, SinkFixture, current_rows, until_settled},
 };
 
 const COLUMNS: &[&str] = &["id", "v"];
@@ -204,4 +208,66 @@ async fn a_directory_that_had_only_a_dump_is_loaded_again_after_it_was_emptied()
     }
     it.server.sql("INSERT INTO t VALUES (401, 'new')").await?;
     it.until_files("lake/public/t", COLUMNS, ROWS_OF_T).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_renamed_key_of_a_table_that_the_session_has_not_seen_is_resynced() -> Result<()> {
+    let schema =
+        "CREATE TABLE t (old bigint PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'a'), (2, 'b')";
+    let (receiver, it) = tokio::try_join!(Receiver::start(), SinkFixture::start(schema))?;
+    let (url, secret) = (receiver.url("/changes"), it.secret("webhook", SECRET)?);
+    it.node
+        .run(&format!("sink add hook --to {url} --secret {secret}"))
+        .await?;
+    it.server.sql("ALTER TABLE t RENAME old TO id").await?;
+    let read = async || Ok(current_rows(&receiver.events()?, COLUMNS));
+    it.until_equal(ROWS_OF_T, read).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_resync_from_an_idle_logical_replica_replaces_a_dump_from_the_source() -> Result<()> {
+    let it = SinkFixture::start(FILLED).await?;
+    it.server.sql("CREATE DATABASE copy").await?;
+    let add = format!(
+        "replica add copy --source shop --follow --url {}\nreplica pause copy",
+        it.server.url("copy")
+    );
+    it.node.run(&add).await?;
+    it.server.sql("CREATE DATABASE more_wal").await?;
+    it.node
+        .run(&format!(
+            "sink add out --to $LAKE/out {JSON} --dump\nreplica rm r1 --yes"
+        ))
+        .await?;
+    it.node
+        .run("replica resume copy\nreplica show copy --until healthy")
+        .await?;
+    it.node.run("sink set out mask=public.t.v=null").await?;
+    it.until_files(
+        "out/public/t",
+        COLUMNS,
+        "SELECT id, NULL FROM t ORDER BY id",
+    )
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dump_avoids_a_logical_replica_that_skips_conflicts() -> Result<()> {
+    let it = SinkFixture::start(FILLED).await?;
+    it.server.sql("CREATE DATABASE copy").await?;
+    let url = it.server.url("copy");
+    it.node
+        .run(&format!(
+            "replica add copy --source shop --follow --on-conflict skip --url {url}"
+        ))
+        .await?;
+    it.server
+        .session("copy")
+        .await?
+        .sql("DELETE FROM t WHERE id > 10")
+        .await?;
+    it.node
+        .run(&format!("sink add out --to $LAKE/out {JSON} --dump"))
+        .await?;
+    it.until_files("out/public/t", COLUMNS, ROWS_OF_T).await
 }

@@ -31,6 +31,11 @@ impl State {
         found.ok_or_else(|| UpgradeRejection::Unknown(source.to_owned()).into())
     }
 
+    #[must_use]
+    pub fn switchover_in_progress(&self, source: &str) -> Option<&Switchover> {
+        self.sources.get(source)?.upgrade.as_ref()?.in_progress()
+    }
+
     pub(in crate::cluster) fn apply_upgrade(
         &mut self,
         source: &str,

@@ -4,7 +4,7 @@
 use super::*;
 use crate::{
     cluster::{
-        Command, CommandResponse, Rejection, State,
+        Command, CommandResponse, Rejection, State, UnfenceAttempts,
         fixtures::{add_source, follower, source, two_nodes},
     },
     slot::confirm::{LogStart, Origin, SlotPositions, log_start},
@@ -104,4 +104,35 @@ fn a_log_crosses_the_cutover_point_only_after_draining_the_old_database() {
     assert!(matches!(of_empty_log(DRAINED), LogStart::Reset(_)));
     let behind = Checkpoint::new(Lsn(8_000), 1);
     assert!(matches!(of_empty_log(behind), LogStart::ForcedAdvance(_)));
+}
+
+fn second(count: i64) -> PgTime {
+    PgTime(2 + count * 1_000_000)
+}
+
+#[test]
+fn a_node_that_cannot_lift_a_fence_is_excluded_for_a_minute_of_that_switchover() {
+    let (state, mut attempts) = (fenced(), UnfenceAttempts::default());
+    attempts.record("shop", PgTime(1), Some(second(100)));
+    for (now, is_excluded) in [(100, true), (159, true), (160, false), (0, false)] {
+        let failed = attempts.failed_sources(&state, second(now));
+        assert_eq!(failed == ["shop"], is_excluded, "{now}");
+    }
+    attempts.record("shop", PgTime(0), Some(second(100)));
+    assert!(attempts.failed_sources(&state, second(100)).is_empty());
+}
+
+#[test]
+fn writes_count_as_blocked_until_this_switchover_has_lifted_the_fence() {
+    let (state, mut attempts) = (fenced(), UnfenceAttempts::default());
+    assert_eq!(attempts.blocked_for(&state, "shop", second(15)), None);
+    for (began_at, failed_at, blocked) in [
+        (0, None, Some(16)),
+        (1, Some(second(3)), Some(16)),
+        (1, None, None),
+    ] {
+        attempts.record("shop", PgTime(began_at), failed_at);
+        let found = attempts.blocked_for(&state, "shop", second(16));
+        assert_eq!(found, blocked.map(Duration::from_secs));
+    }
 }

@@ -319,7 +319,7 @@ impl<'a> Evaluator<'a> {
 impl Publication {
     /// Returns whether the publication lists this table, its schema or all tables. A partition that
     /// is published only through an ancestor does not count.
-    fn holds(&self, table: &Table) -> bool {
+    pub(in crate::tables) fn holds(&self, table: &Table) -> bool {
         if table.kind == TableKind::Foreign || !table.is_logged {
             return false;
         }

@@ -244,3 +244,43 @@ fn disabled_publish_via_partition_root_is_reported_until_restored() {
     harness.publication.via_root = true;
     assert_eq!(harness.poll().restore_via_root, None);
 }
+
+#[test]
+fn a_table_that_a_user_publishes_is_listed_until_the_stream_has_reported_it() {
+    for mut fixture in [Fixture::new(&[(1, "a")]), Fixture::curated(&[(1, "a")])] {
+        fixture.make(2, "older");
+        assert!(fixture.poll().joined.is_empty());
+        fixture.make(60, "new");
+        fixture.publication.members.extend([2, 60]);
+        for _ in 0..2 {
+            assert_eq!(fixture.poll().joined, names(&["older"]));
+        }
+        fixture.watch.mark_reported();
+        assert!(fixture.poll().joined.is_empty());
+    }
+}
+
+#[test]
+fn a_partition_that_was_published_with_its_parent_has_not_joined() {
+    let mut fixture = Fixture::new(&[(1, "parent")]);
+    fixture.tables[0].kind = TableKind::Partitioned;
+    fixture.make(2, "leaf");
+    fixture.tables[1].parent = Some(1);
+    fixture.poll();
+    fixture.selection = TableSpec::new(&["public.other".to_owned()], &[]);
+    assert!(fixture.poll().joined.is_empty());
+    fixture.publication.members = [2].into();
+    assert!(fixture.poll().joined.is_empty());
+}
+
+#[test]
+fn a_removed_filter_and_a_restored_operation_are_listed_like_a_published_table() {
+    let mut fixture = Fixture::curated(&[(1, "a"), (2, "b")]);
+    fixture.filtered.insert(2);
+    fixture.publication.deletes = false;
+    assert!(fixture.poll().joined.is_empty());
+    fixture.filtered.clear();
+    assert_eq!(fixture.poll().joined, names(&["b"]));
+    fixture.publication.deletes = true;
+    assert_eq!(fixture.poll().joined, names(&["a", "b"]));
+}

@@ -1,0 +1,153 @@
+//! Records that a logical replica may differ from its source for a reason that its change log does not show.
+//!
+//! The reason is an option of the replica, so it outlasts restarts and failovers. Only a complete verification removes it.
+
+use super::{
+    follower::ConflictRule,
+    protocol::PROTOCOL_JOB_SPECS,
+    spec::{SpecChange, SpecId},
+    state::State,
+};
+
+/// The reason, as a clause for the operator.
+const UNVERIFIED: &str = "unverified";
+/// Set while the source's DDL is not captured. The value tells the two directions of an upgrade's replica apart.
+const DDL_OFF: &str = "ddl-off";
+
+impl State {
+    fn replica_option(&self, replica: &str, option: &str) -> Option<&str> {
+        let spec = self.specs.get(&SpecId::of_replica(replica))?;
+        spec.options.get(option).map(String::as_str)
+    }
+
+    /// Returns `None` if the replica was removed, or if older nodes cannot store options.
+    fn replica_change(
+        &self,
+        replica: &str,
+        options: &[(&str, Option<&str>)],
+    ) -> Option<SpecChange> {
+        let follower = self
+            .followers
+            .get(replica)
+            .filter(|_| self.protocol() >= PROTOCOL_JOB_SPECS)?;
+        let owned =
+            |&(name, value): &(&str, Option<&str>)| (name.to_owned(), value.map(str::to_owned));
+        Some(SpecChange {
+            id: SpecId::of_replica(replica),
+            source: follower.source.clone(),
+            options: options.iter().map(owned).collect(),
+        })
+    }
+
+    /// Returns why a replica may differ from its source.
+    #[must_use]
+    pub fn unverified_reason(&self, replica: &str) -> Option<&str> {
+        self.replica_option(replica, UNVERIFIED)
+    }
+
+    /// Returns whether a logical replica can differ from its source although it follows: it skips conflicts, receives no DDL, or
+    /// has a reason. Returns false for any other name.
+    #[must_use]
+    pub fn may_differ(&self, replica: &str) -> bool {
+        let has = |option| self.replica_option(replica, option).is_some();
+        self.followers.get(replica).is_some_and(|it| {
+            it.on_conflict == ConflictRule::Skip
+                || !it.tables.is_empty()
+                || has(DDL_OFF)
+                || has(UNVERIFIED)
+        })
+    }
+
+    /// Returns the change that stores a reason.
+    #[must_use]
+    pub fn mark_unverified(&self, replica: &str, reason: &str) -> Option<SpecChange> {
+        self.replica_change(replica, &[(UNVERIFIED, Some(reason))])
+    }
+
+    /// Returns the change after a verification that found no difference. `before` is the state at its start, because it says
+    /// nothing about a later reason.
+    #[must_use]
+    pub fn mark_verified(&self, replica: &str, before: &Self) -> Option<SpecChange> {
+        let reason = self.unverified_reason(replica)?;
+        self.replica_change(replica, &[(UNVERIFIED, None)])
+            .filter(|_| before.unverified_reason(replica) == Some(reason))
+    }
+
+    /// Returns the change, if any, after an observation of the source's DDL capture at the time `now`. A replica lacks the
+    /// statements of any period without it.
+    #[must_use]
+    pub fn observe_ddl_capture(
+        &self,
+        replica: &str,
+        is_captured: bool,
+        now: &str,
+    ) -> Option<SpecChange> {
+        let upgrade = self.upgrade(&self.followers.get(replica)?.source).ok();
+        let direction = match upgrade.is_some_and(|it| it.replica == replica && it.is_cut_over) {
+            true => "reverse",
+            false => "forward",
+        };
+        let reason = format!("its source's DDL was not captured until {now}");
+        let options: &[_] = match (is_captured, self.replica_option(replica, DDL_OFF)) {
+            (false, off) if off != Some(direction) => &[(DDL_OFF, Some(direction))],
+            (true, Some(off)) if off == direction => {
+                &[(DDL_OFF, None), (UNVERIFIED, Some(&reason))]
+            }
+            // The switchover in between has compared the two databases.
+            (true, Some(_)) => &[(DDL_OFF, None)],
+            (false, _) | (true, None) => return None,
+        };
+        self.replica_change(replica, options)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::{
+        Upgrade,
+        fixtures::{add_source, follower, two_nodes},
+    };
+
+    fn state(protocol: u32) -> State {
+        let mut state = two_nodes(protocol);
+        state.apply(add_source("shop")).unwrap();
+        state.add_follower(follower("r1")).unwrap();
+        state
+    }
+
+    fn observe(state: &mut State, is_captured: bool, now: &str) -> bool {
+        let change = state.observe_ddl_capture("r1", is_captured, now);
+        change.map(|it| state.change_spec(it).unwrap()).is_some()
+    }
+
+    #[test]
+    fn a_period_without_ddl_capture_is_reported_until_a_later_verification() {
+        assert!(!observe(&mut state(PROTOCOL_JOB_SPECS - 1), false, "1"));
+        let mut state = state(PROTOCOL_JOB_SPECS);
+        assert!(!observe(&mut state, true, "1"));
+        assert!(observe(&mut state, false, "2") && !observe(&mut state, false, "3"));
+        assert!(state.unverified_reason("r1").is_none() && state.may_differ("r1"));
+        let earlier = state.clone();
+        assert!(observe(&mut state, true, "4") && !observe(&mut state, true, "5"));
+        assert!(state.unverified_reason("r1").unwrap().ends_with("until 4"));
+        assert!(state.mark_verified("r1", &earlier).is_none() && state.may_differ("r1"));
+        let verified = state.mark_verified("r1", &state).unwrap();
+        state.change_spec(verified).unwrap();
+        assert!(state.specs.is_empty() && !state.may_differ("r1"));
+    }
+
+    #[test]
+    fn a_switchover_to_a_database_with_ddl_capture_needs_no_verification() {
+        let mut state = state(PROTOCOL_JOB_SPECS);
+        observe(&mut state, false, "1");
+        state.source_mut("shop").unwrap().upgrade = Some(Upgrade {
+            replica: "r1".to_owned(),
+            is_partial: false,
+            is_cut_over: true,
+            switchover: None,
+        });
+        observe(&mut state, true, "2");
+        assert!(state.specs.is_empty());
+    }
+}

@@ -1,0 +1,124 @@
+//! A replica copies a table again when a publication has omitted some of its changes.
+
+use pgcapture_harness::{Result, skip};
+use serde_json::Value;
+
+use super::pair::Pair;
+use crate::T;
+
+const U: &str = "CREATE TABLE u (id int PRIMARY KEY)";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_with_its_own_tables_copies_only_those_again() -> Result<()> {
+    let schema = format!(
+        "{T}; {U}; CREATE TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id); \
+         CREATE TABLE leaf PARTITION OF p DEFAULT; INSERT INTO p VALUES (1)"
+    );
+    let pair = Pair::of(&schema, "").await?;
+    let (server, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    pair.follow("--tables public.t,public.p").await?;
+    replica
+        .sql(&format!("{U}; INSERT INTO u VALUES (7)"))
+        .await?;
+    node.run("source set shop --tables public.p").await?;
+    server
+        .sql("INSERT INTO t VALUES (1); INSERT INTO u VALUES (1)")
+        .await?;
+    node.run("source set shop --tables 'public.*'").await?;
+    replica.until("SELECT count(*) FROM t", "1").await?;
+    let attach = "ALTER TABLE p DETACH PARTITION leaf; ALTER PUBLICATION pgcapture_shop DROP TABLE leaf; \
+         INSERT INTO leaf VALUES (2); ALTER TABLE p ATTACH PARTITION leaf DEFAULT";
+    server.sql(attach).await?;
+    replica.until("SELECT count(*) FROM p", "2").await?;
+    assert_eq!(replica.value("TABLE u").await?, "7");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_administrators_publication_reports_restored_operations_and_schema_members() -> Result<()>
+{
+    let pair = Pair::of(&format!("{T}; {U}; CREATE SCHEMA away"), "").await?;
+    let (server, node) = (&pair.harness.server, &pair.harness.node);
+    if server.major() < 15 {
+        return skip("publications of schemas need PostgreSQL 15");
+    }
+    pair.follow("--whole-schema").await?;
+    server
+        .sql("CREATE PUBLICATION theirs FOR TABLE t, pgcapture.ddl_logs WITH (publish = 'insert')")
+        .await?;
+    node.run("source set shop --publication theirs").await?;
+    for omission in [
+        "INSERT INTO u VALUES (1); ALTER PUBLICATION theirs ADD TABLES IN SCHEMA public",
+        "UPDATE u SET id = 2; ALTER PUBLICATION theirs SET (publish = 'insert, update, delete, truncate')",
+        "ALTER TABLE u SET SCHEMA away; INSERT INTO away.u VALUES (3); ALTER TABLE away.u SET SCHEMA public",
+    ] {
+        server.sql(omission).await?;
+        pair.until_equal().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_triggers_published_tables_are_copied_and_later_ddl_capture_needs_a_verification()
+-> Result<()> {
+    let pair = Pair::of(&format!("{T}; {U}"), "--ddl off").await?;
+    pair.follow("").await?;
+    let (server, node) = (&pair.harness.server, &pair.harness.node);
+    let until_captured = async |is_wanted: bool| {
+        let has_u = |it: &Value| it["captured_tables"].to_string().contains("public.u");
+        node.until("source show shop", |it| has_u(it) == is_wanted)
+            .await
+    };
+    until_captured(true).await?;
+    node.run("source set shop --tables public.t").await?;
+    server.sql("INSERT INTO u VALUES (1)").await?;
+    until_captured(false).await?;
+    node.run("source set shop --tables 'public.*'").await?;
+    pair.until_equal().await?;
+
+    until_captured(true).await?;
+    server
+        .sql("ALTER PUBLICATION pgcapture_shop DROP TABLE u; INSERT INTO u VALUES (2)")
+        .await?;
+    until_captured(false).await?;
+    server
+        .sql("ALTER PUBLICATION pgcapture_shop ADD TABLE u")
+        .await?;
+    pair.until_equal().await?;
+
+    let install = node.run("source ddl install shop --print").await?;
+    server.sql(&install.stdout).await?;
+    pair.until("following", "PGC-A19").await?;
+    node.run("replica verify r1 --rows-only\nreplica show r1 # PGC-A19\nreplica verify r1")
+        .await?;
+    assert!(node.json("replica show r1").await?["trouble"].is_null());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_an_administrators_triggers_a_wider_publication_causes_a_new_copy() -> Result<()> {
+    let pair = Pair::of(&format!("{T}; {U}"), "").await?;
+    pair.follow("").await?;
+    let (server, node) = (&pair.harness.server, &pair.harness.node);
+    let setup = "CREATE ROLE reader LOGIN REPLICATION IN ROLE pg_read_all_data; \
+         CREATE PUBLICATION narrow FOR TABLE t, pgcapture.ddl_logs; \
+         CREATE PUBLICATION wide FOR TABLE t, u, pgcapture.ddl_logs; CREATE PUBLICATION bare FOR TABLE t";
+    server.sql(setup).await?;
+    let url = server.url("postgres").replacen("postgres@", "reader@", 1);
+    node.run(&format!(
+        "source set shop --publication bare --dry-run # DDL is no longer captured
+         source set shop --publication narrow
+         source set shop --url {url}"
+    ))
+    .await?;
+    server.sql("INSERT INTO u VALUES (1)").await?;
+    node.run("source set shop --publication wide # earlier changes of public.u")
+        .await?;
+    pair.until_equal().await?;
+
+    node.run("source pause shop").await?;
+    server.sql("INSERT INTO u VALUES (2)").await?;
+    node.run("source set shop --publication pgcapture_shop # 7: it is paused")
+        .await
+        .map(drop)
+}
