@@ -326,7 +326,7 @@ async fn wait_until_read(connection: &mut Connection, source: &Source) -> Result
             let (error_code, what) = match until {
                 _ if source.paused => (
                     &node::CONFLICT,
-                    "it is paused, and reads its pending changes only after `pgcapture source resume`",
+                    "it is paused, and reads its pending changes only after `pgcapture source resume NAME`",
                 ),
                 Some(_) => (
                     &node::CONFLICT,

@@ -135,6 +135,8 @@ fn a_table_removed_from_the_publication_is_reported_and_not_added_back() {
     harness.watch = TableWatch::default();
     assert_eq!(harness.missing(), names(&["c"]));
     harness.publication.members.insert(11);
+    assert_eq!(harness.poll().joined, names(&["c"]));
+    harness.watch.mark_reported();
     assert_eq!(harness.poll(), Outcome::default());
 }
 
@@ -205,6 +207,8 @@ fn an_administrators_publication_is_watched_and_never_changed() {
     assert_eq!(harness.poll().partial.operations, ["UPDATE", "DELETE"]);
     assert_eq!(harness.poll().partial.operations, ["UPDATE", "DELETE"]);
     harness.publication.deletes = true;
+    assert_eq!(harness.poll().joined, names(&["orders", "users"]));
+    harness.watch.mark_reported();
     assert_eq!(harness.poll(), Outcome::default());
     // A dropped table is not reported.
     harness.drop(61);
