@@ -114,7 +114,8 @@ pub const GROUPS: &[MetricGroup] = parts! {
         Counter pgcapture_session_opens_total(result) "Number of attempts to open a session, by result: `ok` \
              or the error code.";
         Gauge pgcapture_consumer_lag_bytes(stream consumer) "Consumer lag behind the end of the change log, \
-             in bytes.";
+             in bytes of WAL. While a consumer has changes from before a cutover or rollback to read, it compares \
+             the LSNs of two servers, and shows only that there is a lag.";
         Gauge pgcapture_consumer_lag_seconds(stream consumer) "Consumer lag behind the end of the change \
              log, in seconds. For a stopped consumer, the age of its oldest pending change. NaN if unknown.";
         Gauge pgcapture_consumer_last_seen_timestamp_seconds(stream consumer)

@@ -8,6 +8,7 @@
 pub mod allow;
 pub mod cells;
 pub mod collector;
+pub mod dump_sources;
 pub mod error;
 pub mod event;
 pub mod former_rules;

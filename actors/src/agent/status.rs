@@ -6,6 +6,7 @@ use pgcapture_engine::{
     codes::ErrorCode,
     lsn::{Lsn, PgTime},
     slot::{delay::Delays, freshness::Freshness, wal_guard::WalForecast},
+    tables::coverage::TableSpec,
 };
 use tokio::sync::watch;
 use tracing::warn;
@@ -162,6 +163,8 @@ pub struct TableList {
     pub left_out: Vec<TableLeftOut>,
     /// The mechanism that records DDL, if DDL is captured.
     pub ddl: DdlRecorder,
+    /// The table selection that the tables were compared with.
+    pub selection: TableSpec,
 }
 
 /// A selected table that is not captured.

@@ -220,27 +220,34 @@ impl TablePoller {
         });
         // Event triggers report a table in the statement that publishes it.
         if !outcome.joined.is_empty() && ddl.recorder != DdlRecorder::Triggers {
-            match connection
-                .batch_execute(&report_stale_sql(&outcome.joined, name))
-                .await
-            {
-                Err(PgError::Server(error)) => {
-                    let names = abbreviated_list(outcome.joined.iter().map(ToString::to_string))
-                        .unwrap_or_default();
-                    let (source, code) =
-                        (self.parts.spec.source.as_str(), codes::TABLES_MISSING.code);
-                    tracing::warn!(
-                        source,
-                        code,
-                        "the stream lacks the earlier rows of {names}, and cannot report that: {}",
-                        error.message
-                    );
-                }
-                result => result?,
-            }
+            self.report_joined(connection, &outcome.joined).await?;
         }
         self.table_watch().mark_reported();
         Ok(Some((coverage, outcome)))
+    }
+
+    /// Reports in the stream that it lacks the earlier rows of `tables`. After an error, the next comparison reports them again.
+    async fn report_joined(
+        &self,
+        connection: &mut Connection,
+        tables: &[TableName],
+    ) -> Result<(), PgError> {
+        let sql = report_stale_sql(tables, &self.parts.spec.publication);
+        match connection.batch_execute(&sql).await {
+            // A retry would not help, and would keep the comparison from publishing new tables.
+            Err(error) if error.is_insufficient_privilege() => {
+                let names = abbreviated_list(tables.iter().map(ToString::to_string));
+                tracing::warn!(
+                    source = self.parts.spec.source,
+                    code = codes::TABLES_MISSING.code,
+                    %error,
+                    "the stream lacks the earlier rows of {}, and cannot report that",
+                    names.unwrap_or_default()
+                );
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     /// Adds the tables together. If that fails, adds them one by one.
@@ -334,6 +341,7 @@ impl TablePoller {
             captured: captured.into_iter().map(ToString::to_string).collect(),
             left_out: left_out.collect(),
             ddl: ddl.captured_by(),
+            selection: wanted.selection.clone(),
         });
         self.parts
             .status

@@ -3,7 +3,7 @@
 use pgcapture_engine::{
     cluster::{Replica, State},
     codes,
-    sink::settings::CONSUMER_PREFIX,
+    sink::dump_sources::retain_exact,
 };
 
 use super::{
@@ -47,11 +47,9 @@ pub(super) fn of_source(
     };
     let replicas = current_dump_sources(state, definition);
     let mut targets: Vec<_> = replicas.iter().map(|it| target(it)).collect();
-    // A resync removes every row that its dump lacks, so it would repeat a replica's differences in the target.
-    let is_exact = |target: &ReadTarget| !state.may_differ(&target.replica.name);
-    if consumer.starts_with(CONSUMER_PREFIX) && targets.iter().any(is_exact) {
-        targets.retain(is_exact);
-    }
+    retain_exact(consumer, &mut targets, |it| {
+        state.may_differ(&it.replica.name)
+    });
     targets.sort_by_key(|target| Some(target.replica.name.as_str()) != first);
     if targets.is_empty() {
         return Err(TargetError::NoReplica(DumpError {

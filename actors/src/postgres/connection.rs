@@ -103,7 +103,7 @@ impl Connection {
         let lock = format!("SELECT pg_catalog.pg_try_advisory_lock_shared({job}, {epoch})");
         match self.batch_execute(&lock).await {
             // An administrator may have revoked the function. The job itself does not need it.
-            Err(error) if error.has_sqlstate("42501") => {
+            Err(error) if error.is_insufficient_privilege() => {
                 tracing::warn!(
                     %error,
                     "if this node hangs, the next one cannot terminate this session; \

@@ -177,6 +177,11 @@ impl PgError {
         self.server_error()
             .is_some_and(|error| error.sqlstate == sqlstate)
     }
+
+    #[must_use]
+    pub fn is_insufficient_privilege(&self) -> bool {
+        self.has_sqlstate("42501")
+    }
 }
 
 /// The beginnings of the server routines that fail when logical decoding sees an inconsistent catalog.

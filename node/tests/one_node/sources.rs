@@ -57,7 +57,8 @@ async fn a_configuration_change_is_applied_once() -> Result<()> {
     server.until(published, "b").await?;
     node.until_logged("a source was changed … public.b").await?;
     // A change made by a command persists until the configuration file changes.
-    node.run("source set shop --tables public.*").await?;
+    node.run("source set shop --tables public.* # public.a, public.b")
+        .await?;
     assert_eq!(server.value(published).await?, "a,b");
     node.stop().await?;
     node.start_again().await?;

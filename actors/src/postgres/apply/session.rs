@@ -138,7 +138,7 @@ impl Session {
             has_owners: true,
         };
         match session.set_up().await {
-            Err(error) if error.has_sqlstate("42501") => {
+            Err(error) if error.is_insufficient_privilege() => {
                 let what = format!(
                     "role \"{}\" may not set session_replication_role",
                     config.user()

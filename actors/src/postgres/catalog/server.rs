@@ -130,7 +130,7 @@ pub async fn role(connection: &mut Connection) -> Result<Role, PgError> {
 async fn may_use_slots(connection: &mut Connection) -> Result<bool, PgError> {
     match connection.batch_execute(SLOT_PRIVILEGE_PROBE).await {
         Ok(()) => Ok(true),
-        Err(error) if error.has_sqlstate("42501") => Ok(false),
+        Err(error) if error.is_insufficient_privilege() => Ok(false),
         Err(error) => Err(error),
     }
 }

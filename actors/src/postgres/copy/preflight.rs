@@ -284,7 +284,7 @@ async fn check_replica(
         .batch_execute("SET session_replication_role = replica")
         .await
     {
-        if !error.has_sqlstate("42501") {
+        if !error.is_insufficient_privilege() {
             return Err(error);
         }
         let text = "the replica's role may not set session_replication_role";

@@ -86,7 +86,7 @@ impl Database {
             .await
         {
             Ok(()) => true,
-            Err(error) if error.has_sqlstate("42501") => false,
+            Err(error) if error.is_insufficient_privilege() => false,
             Err(error) => return Err(error),
         };
         Ok(Self {

@@ -25,8 +25,6 @@ use crate::{
     sources::SourceError,
 };
 
-const INSUFFICIENT_PRIVILEGE: &str = "42501";
-
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The due reports of this node's sources, named after their sources.
@@ -112,7 +110,7 @@ impl Followers {
             .await
         {
             // A retry would not help, and would keep the report from the replicas.
-            Err(error) if error.has_sqlstate(INSUFFICIENT_PRIVILEGE) => {
+            Err(error) if error.is_insufficient_privilege() => {
                 tracing::warn!(source = name, code = error.code(), %error, "cannot notify consumers and sinks of omitted tables; dump or resync them");
                 false
             }

@@ -483,6 +483,10 @@ impl Sources {
         self.retry_now(&name);
         if !wanted.before.paused {
             self.wait_for_first_status(&name).await;
+            let (before, after) = (&wanted.before, &wanted.source);
+            if before.tables != after.tables || before.exclude != after.exclude {
+                self.wait_for_table_list(after).await;
+            }
         }
         Ok(())
     }

@@ -5,7 +5,10 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pgcapture_actors::agent::{AgentState, Diagnostic};
-use pgcapture_engine::cluster::{Command, CommandResponse, Source, State};
+use pgcapture_engine::{
+    cluster::{Command, CommandResponse, Source, State},
+    tables::coverage::TableSpec,
+};
 
 use super::{Running, SourceError, Sources};
 
@@ -142,5 +145,24 @@ impl Sources {
             _ = tokio::time::timeout(FIRST_STATUS_TIMEOUT, wait) => (),
             _ = state.wait_for(is_elsewhere) => (),
         }
+    }
+
+    /// Waits briefly until the agent, if it runs on this node, lists the tables of the source's current selection.
+    pub(super) async fn wait_for_table_list(&self, source: &Source) {
+        let running = self.running.subscribe();
+        let status = running
+            .borrow()
+            .get(&source.name)
+            .map(|it| it.handle.status());
+        let Some(mut status) = status else {
+            return;
+        };
+        let selection = TableSpec::new(&source.tables, &source.exclude);
+        let is_listed = status.wait_for(|status| {
+            let tables = status.tables.as_ref();
+            status.diagnostic.is_some() || tables.is_some_and(|it| it.selection == selection)
+        });
+        // Ignore the timeout: the caller reports the status at that point.
+        drop(tokio::time::timeout(FIRST_STATUS_TIMEOUT, is_listed).await);
     }
 }
