@@ -639,13 +639,13 @@ impl Handler<ReplicaProbed> for DumpController {
             gauge!("pgcapture_replica_lag_seconds", "replica" => event.replica.clone())
                 .set(lag.as_secs_f64());
         }
-        let is_news = self.reporter.replica_probed(&event.replica, &health);
+        self.reporter.replica_probed(&event.replica, &health);
         let may_read = matches!(health, ReplicaHealth::Ready { .. });
         if self.state.borrow().dump_source(&event.replica).is_some() {
             self.hub.set_readable(&event.replica, may_read);
         }
-        self.schedule.set_health(&event.replica, health);
-        if self.schedule.move_stranded(self.hub.now()) || is_news {
+        let has_changed = self.schedule.set_health(&event.replica, health);
+        if self.schedule.move_stranded(self.hub.now()) || has_changed {
             self.follow_up(ctx);
         }
     }

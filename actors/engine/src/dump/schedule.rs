@@ -182,13 +182,17 @@ impl Schedule {
         self.drop_stale_effects();
     }
 
-    /// Records a dump source's health as probed by this node.
-    pub fn set_health(&mut self, replica: &str, health: ReplicaHealth) {
-        if let Some(entry) = self.replicas.get_mut(replica) {
-            let is_ready = matches!(health, ReplicaHealth::Ready { .. });
-            self.nodes.set_own(replica, is_ready);
-            entry.health = health;
-        }
+    /// Records a dump source's health as probed by this node. Returns whether its state has changed, so that sessions must
+    /// pull again.
+    pub fn set_health(&mut self, replica: &str, health: ReplicaHealth) -> bool {
+        let Some(entry) = self.replicas.get_mut(replica) else {
+            return false;
+        };
+        let is_ready = matches!(health, ReplicaHealth::Ready { .. });
+        self.nodes.set_own(replica, is_ready);
+        let has_changed = entry.health.as_str() != health.as_str();
+        entry.health = health;
+        has_changed
     }
 
     /// Assigns the next due range of a subscription to a session on node `session_node`.

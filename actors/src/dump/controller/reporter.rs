@@ -127,12 +127,12 @@ impl Reporter {
         }
     }
 
-    /// Logs a dump source's health if its state has changed. Returns whether it has.
-    pub(super) fn replica_probed(&mut self, replica: &str, health: &ReplicaHealth) -> bool {
+    /// Logs a dump source's health if its state has changed.
+    pub(super) fn replica_probed(&mut self, replica: &str, health: &ReplicaHealth) {
         let word = health.as_str();
         let before = self.replicas.insert(replica.to_owned(), word);
         if before == Some(word) {
-            return false;
+            return;
         }
         match health {
             ReplicaHealth::Ready { .. } | ReplicaHealth::Unknown => {
@@ -154,7 +154,6 @@ impl Reporter {
                 );
             }
         }
-        true
     }
 
     /// Updates the gauges that are derived from the schedule.

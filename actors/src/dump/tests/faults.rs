@@ -365,6 +365,26 @@ async fn ranges_of_a_removed_replica_move_to_other_replicas() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_waiting_session_is_woken_once_a_redefined_dump_source_is_ready_again() {
+    on_local_set(async {
+        let node = Node::start(8, &["r1"]).await;
+        node.create().await;
+        // The controller sees only the result of both commands, as it does after a switchover.
+        let name = "r1".to_owned();
+        let removed = node.consensus.apply(Command::RemoveReplica { name });
+        removed.unwrap();
+        let mut moved = script::replica("r1");
+        moved.url = "postgres://pgcapture@elsewhere/shop".to_owned();
+        let added = node.consensus.apply(Command::AddReplica(Box::new(moved)));
+        added.unwrap();
+        assert!(node.dumps.pull(&shop()).await.unwrap().is_none());
+        let ticket = tokio::time::timeout(Duration::from_secs(30), node.pull());
+        assert_eq!(ticket.await.unwrap().replica, "r1");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_repeatedly_requeued_row_is_reported_and_blocks_no_other_range() {
     on_local_set(async {
         let node = Node::start(64, &["r1"]).await;
