@@ -313,7 +313,7 @@ impl MemberFeeders<'_> {
     }
 }
 
-/// Waits until the range that is being delivered is ended from outside.
+/// Waits until the dump range in `delivery` is cancelled. Never returns if `delivery` is `None`.
 async fn ended(delivery: Option<&Delivery>) {
     match delivery {
         Some(delivery) => delivery.ended().await,

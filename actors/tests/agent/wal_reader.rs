@@ -50,7 +50,7 @@ fn falling_back_to_the_slot_mid_transaction_yields_the_same_change_log() {
                     rows(round * 100_000 + 50_000, 9)
                 ))
                 .await;
-            // The slot is the reader only briefly, so wait for the handover count, which persists.
+            // The slot reader is active only briefly, so wait for the handover count, which persists.
             watch_for(agent.status(), |it| it.reader.handover_count > round.into()).await;
         }
         watch_for(agent.status(), |it| it.reader.name == "log").await;

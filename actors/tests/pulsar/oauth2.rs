@@ -56,7 +56,7 @@ async fn write_past_expiry(pulsar: &Pulsar, service: &str) -> anyhow::Result<()>
     let options = options_as(pulsar, &format!("{service}/{}", name()), login);
     let log = PulsarLog::open(options).await?;
     let mut writer = log.open_writer(Epoch(1)).await?;
-    // The second new token is requested after the writer's first one has expired.
+    // Keep writing until two more tokens have been issued. By then, the writer's original token has expired.
     let (wanted, mut number) = (issuer.issued() + 2, 0);
     let refreshed = until("two more tokens", async || {
         let issued = issuer.issued();

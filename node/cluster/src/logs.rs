@@ -513,8 +513,8 @@ impl Logs {
             .is_some_and(|open| !open.has_failed())
     }
 
-    /// Returns `false` if a source's change log is open on a backend other than `place`, because
-    /// the change log or its brokers have moved.
+    /// Returns `false` if a source's change log is open on a backend other than `backend`. That happens
+    /// after the change log or its brokers have moved.
     #[must_use]
     pub fn is_at(&self, source: &str, backend: &LogBackend) -> bool {
         self.lock()
@@ -522,7 +522,7 @@ impl Logs {
             .is_none_or(|open| open.is_at(backend))
     }
 
-    /// Returns a source's change log only if it is open on the backend `place`. After a move, the
+    /// Returns a source's change log only if it is open on `backend`. After a move, the
     /// old backend receives no more changes.
     #[must_use]
     pub fn get_at(&self, source: &str, backend: &LogBackend) -> Option<Arc<dyn ChangeLog>> {

@@ -14,10 +14,11 @@ const PAGE_HEADER_MAX: u64 = 40;
 pub enum Undecodable {
     #[default]
     No,
-    /// One run has. A reader that requests a range of WAL gets none of that range then, so the next
-    /// run streams. That delivers every earlier transaction.
+    /// One run ended at an undecodable transaction. A reader that requests a range of WAL receives nothing
+    /// if any of it fails to decode. The next run therefore streams from the slot, which delivers every
+    /// earlier transaction.
     Suspected,
-    /// A streaming run has. The change log ends directly before the transaction.
+    /// The streaming run failed too. The change log ends directly before the transaction.
     Confirmed,
 }
 

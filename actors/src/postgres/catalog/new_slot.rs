@@ -17,7 +17,8 @@ use crate::postgres::{
     slot_copy::copy_prefix,
 };
 
-/// A slot that waited for no transaction has one record, and perhaps a page header, before its start.
+/// Maximum distance from `restart_lsn` to `confirmed_flush_lsn` of a new slot whose creation did not
+/// wait for a transaction: one WAL record, and perhaps a page header.
 const IMMEDIATE_BYTES_MAX: u64 = 128;
 
 const ATTEMPTS_MAX: u32 = 5;

@@ -31,8 +31,8 @@ struct PieceKey {
 struct Piece {
     /// Every batch has entries.
     batches: Vec<Batch>,
-    /// The end of the change log when the fetch began. If there are no batches, nothing is missing
-    /// up to here.
+    /// The end of the change log when the fetch began. If `batches` is empty, the change log has no entry
+    /// between the requested position and this checkpoint.
     tail: Option<Checkpoint>,
     _reservation: Reservation,
 }

@@ -70,7 +70,8 @@ impl Sources {
             } else if !swept.as_ref().is_some_and(is_same) {
                 swept = Some(Arc::clone(&wanted));
             }
-            // A reader keeps the change log open until it has found the new owner.
+            // Close the change logs of sources that moved to another node. A reader keeps such a change log
+            // open until it has found the source's new owner, so this may need a retry.
             let is_elsewhere = |name: &str| self.is_elsewhere(name);
             let is_done = self.logs.close_unused(is_elsewhere).await && is_done;
             tokio::select! {

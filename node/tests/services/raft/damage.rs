@@ -71,7 +71,7 @@ async fn a_node_with_corrupt_snapshots_still_catches_up_its_peers() {
     let first = hosts[0].start(&peers);
     let second = hosts[1].start(&peers).ready().await;
     let first = first.ready().await;
-    // The second node received state that is in no Raft log through a snapshot.
+    // Some of the first node's state is in no Raft log, so the second node received it in a snapshot.
     let files = snapshots(&hosts[0]);
     assert!(!files.is_empty());
     first.kill().await;
