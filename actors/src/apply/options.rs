@@ -30,6 +30,11 @@ impl dyn Upstream {
     pub(super) async fn connect(&self) -> Result<Connection, PgError> {
         Box::pin(Connection::connect(&self.config()?, Replication::Off)).await
     }
+
+    /// Returns the source's current incarnation. It changes with every switchover and every failover that loses WAL.
+    pub(super) fn incarnation(&self) -> u16 {
+        self.position(Lsn(u64::MAX).on_server()).incarnation()
+    }
 }
 
 #[derive(Clone, Debug)]

@@ -93,10 +93,13 @@ impl Writer<'_> {
         let Some(upstream) = self.options.upstream.as_ref().filter(|_| is_suspect) else {
             return Ok(());
         };
-        if self.source_version.is_none() {
-            self.source_version = Some(upstream.connect().await?.server_version());
-        }
-        if self.source_version < Some(150_000) {
+        let incarnation = upstream.incarnation();
+        let version = match self.source_version {
+            Some((known, version)) if known == incarnation => version,
+            _ => upstream.connect().await?.server_version(),
+        };
+        self.source_version = Some((incarnation, version));
+        if version < 150_000 {
             let (schema, table) = (change.schema.to_owned(), change.table.to_owned());
             self.mark_stale(&TableName { schema, table }).await?;
         }
@@ -223,9 +226,16 @@ impl Writer<'_> {
         let Some(upstream) = self.options.upstream.as_ref().filter(|_| self.has_stale) else {
             return Ok(None);
         };
-        let config = upstream.config()?;
-        let refill = Box::pin(Refill::take(&config, &upstream.publication())).await?;
-        Ok(Some((upstream.position(refill.at()), refill)))
+        loop {
+            let incarnation = upstream.incarnation();
+            let config = upstream.config()?;
+            let refill = Box::pin(Refill::take(&config, &upstream.publication())).await?;
+            let position = upstream.position(refill.at());
+            // After a switchover, the previous database's LSN would be taken for a position in the new one.
+            if upstream.incarnation() == incarnation {
+                return Ok(Some((position, refill)));
+            }
+        }
     }
 
     /// Replaces the rows of the stale tables. Every transaction before the snapshot must be committed, and none may be open.

@@ -85,8 +85,8 @@ pub(super) struct Writer<'a> {
     /// Publication memberships for which a logical message has already triggered a copy.
     pub(super) memberships: HashSet<String>,
     pub(super) owner_notices: OwnerNotices,
-    /// The source's `server_version_num`, fetched on first use.
-    pub(super) source_version: Option<u32>,
+    /// An incarnation of the source and its `server_version_num`, fetched on first use.
+    pub(super) source_version: Option<(u16, u32)>,
     /// Default privileges have not changed on the source after this commit time.
     pub(super) defaults_changed_at: PgTime,
     pub(super) renames: Renames,
