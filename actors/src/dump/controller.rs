@@ -18,7 +18,8 @@ use actix::{
 use metrics::gauge;
 use pgcapture_engine::{
     cluster::{
-        Command, CommandResponse, DumpCommand, DumpRejection, DumpState, FinishedRange, State,
+        Command, CommandResponse, DumpCommand, DumpRejection, DumpState, FinishedRange, Replica,
+        State,
     },
     codes,
     dump::{
@@ -215,7 +216,9 @@ impl DumpController {
     fn set_timer(&mut self, ctx: &mut Context<Self>) {
         let now = self.hub.now();
         let due = self.schedule.next_due(now);
-        if self.timer.as_ref().map(|(due, _)| *due) == due {
+        let current = self.timer.as_ref().map(|(due, _)| *due);
+        // A timer that is about to fire must still wake the sessions. It then sets the next timer.
+        if current == due || current.is_some_and(|it| it <= now) {
             return;
         }
         if let Some((_, alarm)) = self.timer.take() {
@@ -608,8 +611,8 @@ impl Handler<Panic> for DumpController {
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct ReplicaProbed {
-    pub(super) replica: String,
-    pub(super) lag_max: Duration,
+    /// The definition that was probed.
+    pub(super) replica: Replica,
     pub(super) result: Result<ReplicaFacts, DumpError>,
 }
 
@@ -618,13 +621,18 @@ impl Handler<ReplicaProbed> for DumpController {
 
     fn handle(&mut self, event: ReplicaProbed, ctx: &mut Self::Context) {
         self.refresh();
+        let state = self.hub.state();
+        let name = &event.replica.name;
+        if state.dump_source(name).as_deref() != Some(&event.replica) {
+            return;
+        }
         let health = match event.result {
             Ok(facts) => {
-                let before = self.facts.insert(event.replica.clone(), facts);
-                facts.health(event.lag_max, before.as_ref())
+                let before = self.facts.insert(name.clone(), facts);
+                facts.health(event.replica.lag_max, before.as_ref())
             }
             Err(error) => {
-                self.facts.remove(&event.replica);
+                self.facts.remove(name);
                 ReplicaHealth::Unusable {
                     code: error.error_code.code.to_owned(),
                     what: error.message,
@@ -634,17 +642,15 @@ impl Handler<ReplicaProbed> for DumpController {
         // The lag of a logical replica that follows its source is reported by the node that writes
         // to it.
         if let Some(lag) = health.lag()
-            && self.state.borrow().replicas.contains_key(&event.replica)
+            && state.replicas.contains_key(name)
         {
-            gauge!("pgcapture_replica_lag_seconds", "replica" => event.replica.clone())
+            gauge!("pgcapture_replica_lag_seconds", "replica" => name.clone())
                 .set(lag.as_secs_f64());
         }
-        self.reporter.replica_probed(&event.replica, &health);
+        self.reporter.replica_probed(name, &health);
         let may_read = matches!(health, ReplicaHealth::Ready { .. });
-        if self.state.borrow().dump_source(&event.replica).is_some() {
-            self.hub.set_readable(&event.replica, may_read);
-        }
-        let has_changed = self.schedule.set_health(&event.replica, health);
+        self.hub.set_readable(name, may_read);
+        let has_changed = self.schedule.set_health(name, health);
         if self.schedule.move_stranded(self.hub.now()) || has_changed {
             self.follow_up(ctx);
         }

@@ -79,14 +79,19 @@ impl DumpControllerHandle {
         let patterns = request.tables.iter().map(|table| table.pattern.clone());
         let names: Vec<_> = patterns.collect();
         let by_hand = request.tables.iter().any(|table| !table.pages.is_empty());
+        let before = self.hub.state();
         let (source, found, spread) = self
             .resolve_tables(&request.subscription, &names, by_hand)
             .await?;
         let tables = spread.pin(plan::tables(&request.tables, found)?);
         let dump = new_dump(request.uri, request.subscription, source, tables);
         let options = request.options;
-        self.propose_new(NewDump { options, ..dump }, DumpRule::NoSharedTable)
-            .await
+        self.propose_new(
+            NewDump { options, ..dump },
+            DumpRule::NoSharedTable,
+            &before,
+        )
+        .await
     }
 
     /// Creates a dump from the page ranges of an existing external scheduler. Each range is
@@ -101,12 +106,13 @@ impl DumpControllerHandle {
         subscription: &SubscriptionId,
         ranges: &[ScheduledRange],
     ) -> Result<DumpId, DumpError> {
+        let before = self.hub.state();
         let (source, found, spread) = self
             .resolve_tables(subscription, &plan::names(ranges), true)
             .await?;
         let tables = spread.pin(plan::scheduled(ranges, found)?);
         let dump = new_dump(uri.to_owned(), subscription.clone(), source, tables);
-        self.propose_new(dump, DumpRule::Idle).await
+        self.propose_new(dump, DumpRule::Idle, &before).await
     }
 
     /// Cancels every unfinished dump of a subscription, including its running ranges. Returns the
@@ -136,6 +142,9 @@ impl DumpControllerHandle {
     ///
     /// [`DumpError`] if the dump does not exist or its state does not allow the action.
     pub async fn act(&self, id: DumpId, action: DumpAction) -> Result<(), DumpError> {
+        if action == DumpAction::Retry {
+            check_same_database(&self.hub.state(), id)?;
+        }
         let at = clock::now();
         self.propose(DumpCommand::Act { id, action, at }).await?;
         Ok(())
@@ -241,10 +250,29 @@ impl DumpControllerHandle {
         self.set_cool_down(&subscription, Duration::ZERO).await
     }
 
-    async fn propose_new(&self, dump: NewDump, rule: DumpRule) -> Result<DumpId, DumpError> {
+    /// `before` is the cluster state from before the dump was planned.
+    async fn propose_new(
+        &self,
+        dump: NewDump,
+        rule: DumpRule,
+        before: &State,
+    ) -> Result<DumpId, DumpError> {
         self.end_cool_down(&dump).await?;
-        let dump = Box::new(dump);
+        let (source, dump) = (dump.source.clone(), Box::new(dump));
         match self.propose(DumpCommand::Create { dump, rule }).await? {
+            // An open dump prevents a switchover, so this one happened during the planning.
+            CommandResponse::DumpCreated(id)
+                if switched_to(&self.hub.state(), &source) != switched_to(before, &source) =>
+            {
+                self.act(id, DumpAction::Cancel).await?;
+                Err(DumpError {
+                    error_code: &codes::dump::CONTROLLER_UNAVAILABLE,
+                    message: format!(
+                        "source \"{source}\" switched to another database while the dump was planned"
+                    ),
+                    retry_policy: RangeRetryPolicy::Retry,
+                })
+            }
             CommandResponse::DumpCreated(id) => Ok(id),
             CommandResponse::Done | CommandResponse::Unchanged | CommandResponse::Assigned(_) => {
                 Err(DumpError {
@@ -283,6 +311,28 @@ fn source_of<'a>(state: &'a State, id: &SubscriptionId) -> Result<&'a Source, Du
             "unknown stream \"{}\"; known streams: {}",
             id.stream,
             state.known_streams()
+        ),
+        retry_policy: RangeRetryPolicy::Fail,
+    })
+}
+
+/// Returns the first position after the source's latest cutover or rollback.
+fn switched_to(state: &State, source: &str) -> Option<Lsn> {
+    Some(state.sources.get(source)?.cutover_point.as_ref()?.to)
+}
+
+/// Page numbers are valid in only one database. A failed dump does not prevent a switchover, so it must not continue after one.
+fn check_same_database(state: &State, id: DumpId) -> Result<(), DumpError> {
+    let is_outdated = state.dumps.get(&id).is_some_and(|dump| {
+        switched_to(state, &dump.source).is_some_and(|to| dump.needs_former_database(to))
+    });
+    if !is_outdated {
+        return Ok(());
+    }
+    Err(DumpError {
+        error_code: &codes::dump::WRONG_STATE,
+        message: format!(
+            "dump {id} was planned before a cutover or rollback, and its pages do not exist in the current database"
         ),
         retry_policy: RangeRetryPolicy::Fail,
     })

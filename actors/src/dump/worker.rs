@@ -182,6 +182,7 @@ impl DumpWorker {
             let is_same = state.dump_source(name).as_deref() == Some(&*definition);
             if !is_same {
                 self.hub.reader.release(name);
+                self.hub.set_readable(name, false);
             }
             is_same && !task.is_finished()
         });
@@ -215,8 +216,7 @@ async fn probe_health(hub: Arc<Hub>, controller: controller::ControllerHandle, r
         };
         let response = timeout(HEALTH_TIMEOUT, hub.reader.health(&target)).await;
         let event = ReplicaProbed {
-            replica: replica.name.clone(),
-            lag_max: replica.lag_max,
+            replica: replica.clone(),
             result: response.unwrap_or_else(|_| Err(health_timeout_error())),
         };
         // A controller that is restarting gets the result of the next probe.

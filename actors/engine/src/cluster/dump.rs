@@ -78,6 +78,17 @@ impl Dump {
         )
     }
 
+    /// Returns whether the remaining work refers to pages of the database that the source had before a switchover. `switched_to`
+    /// is the first position after that switchover. Tables on a logical replica are replanned instead.
+    #[must_use]
+    pub fn needs_former_database(&self, switched_to: Lsn) -> bool {
+        self.tables.iter().any(|table| {
+            table.wanted.pin().is_none()
+                && !table.is_done()
+                && table.layout.planned_at.incarnation() < switched_to.incarnation()
+        })
+    }
+
     #[must_use]
     pub fn table(&self, index: u32) -> Option<&DumpTable> {
         let table = self.tables.get(usize::try_from(index).ok()?)?;

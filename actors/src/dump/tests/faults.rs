@@ -109,6 +109,56 @@ async fn a_permanent_failure_fails_the_table_immediately() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_failed_dump_is_not_retried_after_a_switchover() {
+    on_local_set(async {
+        let fault = error(&dump_source::NO_SELECT, RangeRetryPolicy::Fail);
+        let (node, id) = served_with(vec![Fault::Open(fault)]).await;
+        node.consensus.switch_over();
+        let error = node.dumps.act(id, DumpAction::Retry).await.unwrap_err();
+        assert_eq!(error.error_code.code, "PGC-E06");
+        assert_eq!(node.state_of(id), DumpState::Failed);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dump_that_was_planned_during_a_switchover_is_cancelled() {
+    on_local_set(async {
+        let node = Node::start(24, &["r1"]).await;
+        // The first poll plans the dump, and stops in its proposal.
+        let mut created = Box::pin(node.dumps.create(request(small())));
+        assert!((&mut created).now_or_never().is_none());
+        node.consensus.switch_over();
+        assert_eq!(created.await.unwrap_err().error_code.code, "PGC-E11");
+        assert_eq!(node.state_of(DumpId(1)), DumpState::Cancelled);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pull_for_another_consumer_does_not_cancel_the_end_of_a_cool_down() {
+    on_local_set(async {
+        let node = Node::start(24, &["r1"]).await;
+        let mut other = request(small());
+        other.subscription.consumer = "other".to_owned();
+        node.dumps.create(other.clone()).await.unwrap();
+        node.create().await;
+        let cool_down = Duration::from_secs(10);
+        node.dumps.set_cool_down(&shop(), cool_down).await.unwrap();
+        node.finish(node.pull().await, 8).await.unwrap();
+        let other_pulls = async {
+            // The controller's timer fires one millisecond later.
+            tokio::time::sleep(cool_down).await;
+            node.dumps.pull(&other.subscription).await.unwrap()
+        };
+        let waiting = tokio::time::timeout(2 * cool_down, node.pull());
+        let (ticket, _) = tokio::join!(waiting, other_pulls);
+        assert_eq!(ticket.unwrap().extent, pages(8, 15));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_rewritten_table_is_replanned_and_read_in_full() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;

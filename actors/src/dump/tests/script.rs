@@ -13,7 +13,8 @@ use bytes::Bytes;
 use pgcapture_engine::{
     checkpoint::Epoch,
     cluster::{
-        Command, CommandResponse, OnGap, Origin, Replica, ReplicaKind, Source, State, TableLayout,
+        Command, CommandResponse, CutoverPoint, OnGap, Origin, Replica, ReplicaKind, Source, State,
+        TableLayout,
     },
     dump::{Extent, Heap, ReplicaFacts, TableName},
     lsn::{Lsn, PgTime},
@@ -272,6 +273,15 @@ impl MemoryConsensus {
 
     pub(super) fn state(&self) -> watch::Receiver<Arc<State>> {
         self.state.subscribe()
+    }
+
+    /// Records a cutover of the source to its next incarnation.
+    pub(super) fn switch_over(&self) {
+        self.state.send_modify(|state| {
+            let (from, to) = (Lsn(100), Lsn(10).in_incarnation(1));
+            let source = Arc::make_mut(state).sources.get_mut("shop").unwrap();
+            source.cutover_point = Some(CutoverPoint { from, to });
+        });
     }
 
     pub(super) fn apply(&self, command: Command) -> Result<CommandResponse, ProposeError> {
