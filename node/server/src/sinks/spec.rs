@@ -258,6 +258,7 @@ impl StoredSink {
         spec.is_some_and(|spec| spec.options == self.options)
             && source.is_some_and(|it| {
                 (it.epoch, it.created_at, &it.url) == (ours.epoch, ours.created_at, &ours.url)
+                    && it.password == ours.password
             })
     }
 
@@ -341,7 +342,7 @@ pub(super) mod fixtures {
 #[cfg(test)]
 mod tests {
     use pgcapture_cluster::resolver::subscription_of;
-    use pgcapture_engine::lsn::PgTime;
+    use pgcapture_engine::{cluster::SecretRef, lsn::PgTime};
 
     use super::{fixtures::*, *};
 
@@ -365,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_definition_and_the_source_epoch_restart_a_sink() {
+    fn only_the_definition_and_the_sources_epoch_and_login_restart_a_sink() {
         let mut state = state(&[]);
         let started = stored(&state);
         change(&mut state, PROGRESS_KIND, Progress::opened(None));
@@ -374,6 +375,10 @@ mod tests {
         let mut moved = state.clone();
         moved.sources.get_mut("shop").unwrap().definition.epoch.0 += 1;
         assert!(!started.is_current(&moved));
+        let mut rotated = state.clone();
+        let password = SecretRef::Env("NEW_PASSWORD".to_owned());
+        rotated.sources.get_mut("shop").unwrap().definition.password = Some(password);
+        assert!(!started.is_current(&rotated));
         change(&mut state, SINK_KIND, set(RESTARTS, "1"));
         assert!(!started.is_current(&state));
     }
