@@ -84,6 +84,16 @@ skip_check() {
     printf 'skipped check: %s\n' "$1" | tee -a "$logs/skipped-checks" >&2
 }
 
+# compile COMMAND…: runs a build. If rustc crashes on its incremental cache, removes that cache and builds once more.
+compile() {
+    local errors=$logs/compile-$BASHPID
+    if { "$@" 2>&1 >&3 | tee "$errors" >&2; } 3>&1; then return 0; fi
+    grep -q "internal compiler error: encountered incremental compilation error" "$errors" || return 1
+    say "rustc crashed on its incremental cache: building again without it"
+    rm -rf "$target/debug/incremental"
+    "$@"
+}
+
 # Builds the test binaries, and lists them for `run_binaries`.
 build_tests() {
     cargo test --workspace --locked --no-run --message-format json-render-diagnostics >"$logs/artifacts.json"
@@ -113,7 +123,7 @@ end_to_end() {
 }
 
 build_steps() {
-    step "build of the tests" build_tests
+    step "build of the tests" compile build_tests
     # Build first, so that the quickstart test does not spend its timeout on compiling.
     $fast || step "build of the pgcapture binary" build
 }
@@ -153,7 +163,7 @@ cargo_steps() {
     local low_priority=(nice -n "${PGCAPTURE_LINT_NICE:-19}")
     $fast || step "quickstart test" run_binaries quickstart --only "$quickstart_test"
     step "documentation tests" documentation_tests
-    step "clippy" "${low_priority[@]}" cargo clippy --workspace --all-targets --locked -- -D warnings
+    step "clippy" compile "${low_priority[@]}" cargo clippy --workspace --all-targets --locked -- -D warnings
     # Document only libraries, because the binary has the same name as the client library. The other two variables
     # have the values that `cargo clippy` has set above, so that cargo does not check the libraries again.
     $fast || step "documentation" "${low_priority[@]}" env RUSTDOCFLAGS="-D warnings" \

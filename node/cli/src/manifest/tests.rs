@@ -106,12 +106,7 @@ fn each_mistake_is_reported_at_its_line_with_a_fix() {
         ),
         (SHOP, "wal_guard.limt = \"1GiB\"", 3, "\"wal_guard.limit\"?"),
         (SHOP, "wal_gaurd.limit = \"1GiB\"", 3, "\"wal_guard\"?"),
-        (
-            SHOP,
-            "options.pol_slot = true",
-            3,
-            "known options: ",
-        ),
+        (SHOP, "options.pol_slot = true", 3, "known options: "),
         (
             SHOP,
             "options.reader = 'log'\nreader = 'log'",

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use futures_util::future::{join_all, try_join_all};
+use pgcapture_actors::agent::AgentHandle;
 use pgcapture_engine::{lsn::Lsn, slot::reader_choice::ReaderMode};
 
 use super::{
@@ -99,7 +100,8 @@ async fn catch_up(
     });
     let agents = try_join_all(reading).await?;
     let measured = (meter.read(), resident_mib());
-    join_all(agents.into_iter().map(async |agent| agent.drain().await)).await;
+    join_all(agents.iter().map(AgentHandle::drain)).await;
+    drop(agents);
     for (slot, node) in sources {
         node.close().await;
         database.drop_slot(&slot).await?;
