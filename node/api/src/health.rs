@@ -8,8 +8,8 @@ use pgcapture_config::{
 };
 use pgcapture_engine::{cluster::membership::VOTERS_MAX, codes};
 use pgcapture_proto::admin::v1::{
-    ClusterStatus, ListConsumersResponse, ListSourcesResponse, SinkState, Source, SourceStatus,
-    Trouble,
+    ClusterStatus, Consumer, ListConsumersResponse, ListSourcesResponse, SinkState, Source,
+    SourceStatus, Trouble,
 };
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -70,6 +70,9 @@ impl HealthView {
         checks.extend(replicas.err().map(|error| not_listed("replicas", error)));
         let listed = consumers.iter().flat_map(|list| &list.consumers);
         let (replicas, sinks) = (replicas.unwrap_or_default(), sinks.unwrap_or_default());
+        for consumer in listed.clone().filter(|it| !it.overtaken) {
+            checks.extend(check_gap_ahead(consumer, replicas, &sources.sources));
+        }
         for consumer in listed.filter(|it| it.overtaken) {
             let consumer = ConsumerView::from(consumer.clone());
             checks.extend(consumer.problem());
@@ -137,6 +140,28 @@ fn check_overtaken_job(
     let text = "the change log no longer has changes that it has not written";
     let check = Check::with_code(CheckSeverity::Error, &codes::log::REMOVED, text);
     Some(check.with_name(job.to_owned()).next(next))
+}
+
+/// Reports a paused replica that has not reached a gap yet. One that runs halts there and reports the gap itself.
+fn check_gap_ahead(
+    consumer: &Consumer,
+    replicas: &[ReplicaView],
+    sources: &[Source],
+) -> Option<Check> {
+    let name = consumer.serves.strip_prefix("replica ")?;
+    let replica = replicas
+        .iter()
+        .find(|it| it.name == name && it.state == "paused")?;
+    let source = sources.iter().find(|it| name_of(it) == replica.source)?;
+    let position = consumer.floor?.lsn;
+    source.gaps.iter().find(|gap| position <= gap.from_lsn)?;
+    let text = "its source has a gap that the replica has not reached yet";
+    let next = format!(
+        "run `pgcapture replica resume {name}`; unless an earlier owner still has these changes, it then halts and \
+         prints the commands for a new initial copy"
+    );
+    let check = Check::with_code(CheckSeverity::Error, &codes::apply::GAP, text);
+    Some(check.with_name(consumer.serves.clone()).next(next))
 }
 
 fn check_sink(sink: &SinkView) -> Vec<Check> {
@@ -338,7 +363,7 @@ fn check_of(severity: CheckSeverity, name: String, diagnostic: Trouble) -> Check
 #[cfg(test)]
 mod tests {
     use pgcapture_proto::admin::v1::{
-        ClusterMember, Consumer, FollowerProgress, Replica, ReplicaDefinition, Sink,
+        ClusterMember, FollowerProgress, Gap, Position, Replica, ReplicaDefinition, Sink,
         SourceDefinition, StaleTables,
     };
 
@@ -468,6 +493,42 @@ mod tests {
             );
             assert_eq!(view.problems.len(), count, "{view:?}");
             assert!(view.problems.iter().all(|it| it.contains("PGC-L06")));
+        }
+    }
+
+    #[test]
+    fn a_paused_replica_before_a_gap_is_a_problem() {
+        let source = Source {
+            gaps: vec![Gap {
+                from_lsn: 100,
+                to_lsn: 200,
+                ..Gap::default()
+            }],
+            ..Source::default()
+        };
+        for (state, lsn, is_problem) in [
+            ("paused", 100, true),
+            ("paused", 199, false),
+            ("following", 100, false),
+        ] {
+            let consumer = Consumer {
+                serves: "replica copy".to_owned(),
+                floor: Some(Position {
+                    lsn,
+                    ..Position::default()
+                }),
+                ..Consumer::default()
+            };
+            let replica = ReplicaView::from(Replica {
+                definition: Some(ReplicaDefinition {
+                    name: "copy".to_owned(),
+                    ..ReplicaDefinition::default()
+                }),
+                state: state.to_owned(),
+                ..Replica::default()
+            });
+            let check = check_gap_ahead(&consumer, &[replica], std::slice::from_ref(&source));
+            assert_eq!(check.is_some_and(|it| it.is_error()), is_problem);
         }
     }
 
