@@ -19,6 +19,7 @@ mod replica;
 
 mod follower;
 
+mod origin_database;
 mod switch_report;
 mod unfencing;
 mod unverified;
@@ -76,6 +77,7 @@ pub use self::{
     follower::{ConflictRule, FOLLOWERS_MAX, Follower, FollowerAction, UnknownConflictRule},
     missing_range::MISSING_RANGES_MAX,
     node::RECOVERY_EPOCHS,
+    origin_database::OriginDatabase,
     ownership::{OwnershipClaim, OwnershipCommand, SubscriptionOwner},
     protocol::{
         PROTOCOL_BASE, PROTOCOL_COMPRESSED_LOG, PROTOCOL_CONFLICT_RULE, PROTOCOL_JOB_SPECS,

@@ -137,7 +137,7 @@ impl Definition {
         if let Some(url) = &settings.dead_letter {
             let letters = require_kind("dead_letter", url)?;
             if !letters.formats.contains(&Format::Json) || *url == settings.to {
-                let reason = "it must differ from the sink's destination, and take JSON";
+                let reason = "it must be a file:, s3:, kafka: or https: URL other than the sink's destination";
                 return Err(SinkError::option("dead_letter", reason));
             }
         }
@@ -190,7 +190,10 @@ impl Definition {
         let unmatched = self.settings.rules.unmatched_columns(schemas).into_iter();
         warnings.extend(unmatched.map(|rule| format!("the rule for {rule} matches no column now")));
         if let Some(dead_letters) = dead_letters {
-            warnings.extend(dead_letters.check(&[]).await?);
+            let checked = dead_letters.check(&[]).await.map_err(|error| {
+                SinkError::new(error.code, format!("the dead_letter destination: {error}"))
+            });
+            warnings.extend(checked?);
         }
         Ok(warnings)
     }

@@ -45,8 +45,8 @@ pub trait Host: Access {
         self.batch_bytes_max().saturating_mul(4)
     }
 
-    /// Returns the user-defined types of the source's database.
-    async fn types(&self) -> Result<Vec<TypeLayout>, SinkError>;
+    /// Returns the user-defined types of the database that the source had in an incarnation.
+    async fn types(&self, incarnation: u16) -> Result<Vec<TypeLayout>, SinkError>;
 
     /// Returns the name that a table's rows have in the stream. For a partition it can be the name of
     /// an ancestor.

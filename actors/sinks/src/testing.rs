@@ -47,6 +47,8 @@ pub(crate) fn table(table: &str, columns: Vec<Column>) -> Table {
     Table {
         name: name(table),
         oid: 20_000,
+        incarnation: 0,
+        is_renamed: false,
         last_number: columns.iter().map(|it| it.number).max().unwrap_or(0),
         columns,
         key: vec![0],

@@ -3,7 +3,7 @@
 //!
 //! The engine decides what to add. This module reads the catalog and watches the cluster state.
 
-use std::{collections::BTreeSet, future::pending, sync::Arc};
+use std::{collections::BTreeSet, future::pending, mem, sync::Arc};
 
 use pgcapture_engine::{
     apply::{change::Change, change_parser::ChangeParser},
@@ -16,6 +16,7 @@ use pgcapture_engine::{
     },
     dump::TableName,
     log::batch::{Entry, EntryKind, MalformedBatch},
+    lsn::Lsn,
 };
 use pgcapture_proto::pgcapture::{CaptureMessage, DumpMark, TableSchema};
 use prost::Message as _;
@@ -62,6 +63,7 @@ impl Annotator {
             annotator.schemas = Some(Box::new(Schemas {
                 metadata: metadata("Schemas")?,
                 stream: id.stream.clone(),
+                incarnation: 0,
                 tracker: SchemaTracker::default(),
                 filter: filter(),
             }));
@@ -134,6 +136,8 @@ impl Marks {
 struct Schemas {
     metadata: Arc<dyn StreamMetadata>,
     stream: String,
+    /// The source's incarnation at the latest row. The OIDs in `tracker` belong to its database.
+    incarnation: u16,
     tracker: SchemaTracker,
     /// The session's filter without the option `Schemas`.
     filter: Filter,
@@ -152,6 +156,12 @@ impl Schemas {
         let mut additions = Vec::new();
         let mut parser = ChangeParser::default();
         for (index, entry) in &changes {
+            let incarnation = rows
+                .position(*index)
+                .map_or(self.incarnation, Lsn::incarnation);
+            if mem::replace(&mut self.incarnation, incarnation) != incarnation {
+                (self.tracker, catalog, parser) = Default::default();
+            }
             let encoded = entry.inner().map_err(malformed)?;
             let parsed = parser.parse(encoded).map_err(malformed)?;
             let row = parsed.change;
@@ -200,7 +210,10 @@ impl Schemas {
             tables.insert(table_name(row.schema, row.table));
             let tables = tables.into_iter().filter(|it| !catalog.contains_key(it));
             let tables: Vec<_> = tables.collect();
-            let found = self.metadata.schemas(&self.stream, &tables).await;
+            let found = self
+                .metadata
+                .schemas(&self.stream, self.incarnation, &tables)
+                .await;
             let found = found.map_err(CaptureError::SchemasUnavailable)?;
             catalog.extend(tables.into_iter().map(|name| (name, None)));
             for schema in found {

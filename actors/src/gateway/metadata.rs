@@ -13,11 +13,16 @@ pub trait StreamMetadata: Debug + Send + Sync {
     /// Watches the cluster state, which records the progress of dumps.
     fn state(&self) -> watch::Receiver<Arc<State>>;
 
-    /// Reads the current schemas of those of `tables` that exist. Returns within a bounded time.
+    /// Reads the current schemas of those of `tables` that exist, in the database that the stream's source had in `incarnation`.
+    /// Returns within a bounded time.
     ///
     /// # Errors
     ///
     /// Returns the reason why the stream's database cannot be read. It contains no secret.
-    async fn schemas(&self, stream: &str, tables: &[TableName])
-    -> Result<Vec<TableSchema>, String>;
+    async fn schemas(
+        &self,
+        stream: &str,
+        incarnation: u16,
+        tables: &[TableName],
+    ) -> Result<Vec<TableSchema>, String>;
 }

@@ -130,6 +130,15 @@ impl Rows {
             Self::Dump(rows) => rows.payloads().collect(),
         }
     }
+
+    /// Returns the change log position of the payload with this index.
+    pub(super) fn position(&self, index: usize) -> Option<Lsn> {
+        match self {
+            Self::Part(body) => Some(body.slots.get(index)?.checkpoint.lsn),
+            Self::Redelivered(rows) => Some(rows.get(index)?.1.checkpoint.lsn),
+            Self::Dump(rows) => Some(rows.origin.at),
+        }
+    }
 }
 
 /// What the options `Schemas` and `DumpMarks` add to [`Rows`].

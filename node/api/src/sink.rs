@@ -250,10 +250,9 @@ impl SinkView {
         let (name, count) = (&self.name, self.dead_letters);
         (count > 0).then(|| {
             let text = format!("sink {name} has written {count} dead letter(s) since it started");
-            Check::named(CheckSeverity::Warning, text).next(format!(
-                "read them at the sink's dead_letter destination; after removing the cause, run \
-                 `pgcapture sink resync {name}`"
-            ))
+            // `stale_problem` has the advice for tables that still lack these changes.
+            Check::named(CheckSeverity::Warning, text)
+                .next("read them at the sink's dead_letter destination")
         })
     }
 }

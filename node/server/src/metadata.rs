@@ -1,4 +1,4 @@
-//! Gives the gateway the table schemas and the dumps of the cluster's streams.
+//! Gives the gateway the table schemas and the dumps of the cluster's streams, and finds the catalog that describes a change.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,11 +6,11 @@ use async_trait::async_trait;
 use pgcapture_actors::{
     causes::with_causes,
     gateway::StreamMetadata,
-    postgres::{Connection, Replication, catalog},
+    postgres::{Config, Connection, Replication, catalog},
 };
 use pgcapture_engine::{
-    cluster::{Source, State},
-    delivery::schemas::parse_catalog,
+    cluster::{OriginDatabase, State},
+    delivery::schemas::{forget_user_types, parse_catalog},
     dump::TableName,
 };
 use pgcapture_proto::pgcapture::TableSchema;
@@ -18,7 +18,7 @@ use tokio::{sync::watch, time::timeout};
 
 use crate::{
     jobs::NamedLocks,
-    sources::{SourceError, Sources},
+    sources::{Secrets, SourceError, Sources},
 };
 
 /// Maximum time for one catalog query, including the wait for earlier queries.
@@ -28,25 +28,61 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct SourceMetadata {
     state: watch::Receiver<Arc<State>>,
     sources: Arc<Sources>,
-    /// One query runs at a time for each source, so that many sessions cannot use up its
+    replica_secrets: Secrets,
+    /// One query runs at a time for each source and incarnation, so that many sessions cannot use up its
     /// connections.
     queries: NamedLocks,
 }
 
 impl SourceMetadata {
-    pub(crate) fn new(state: watch::Receiver<Arc<State>>, sources: Arc<Sources>) -> Self {
+    pub(crate) fn new(
+        state: watch::Receiver<Arc<State>>,
+        sources: Arc<Sources>,
+        replica_secrets: Secrets,
+    ) -> Self {
         Self {
             state,
             sources,
+            replica_secrets,
             queries: NamedLocks::default(),
         }
     }
 
-    async fn query(&self, source: &Source, tables: &[TableName]) -> Result<String, SourceError> {
-        let _turn = self.queries.lock(&source.name).await;
-        let config = self.sources.connection_of(source)?;
+    /// Returns the connection settings of the database that a source had in `incarnation`, unless its upgrade has ended.
+    pub(crate) fn origin(
+        &self,
+        source: &str,
+        incarnation: u16,
+    ) -> Result<Option<Config>, SourceError> {
+        let state = Arc::clone(&self.state.borrow());
+        Ok(match state.origin_database(source, incarnation) {
+            OriginDatabase::Source => Some(self.sources.connection_of(state.source(source)?)?),
+            OriginDatabase::Replica(replica) => Some(self.replica_secrets.connection_of(replica)?),
+            OriginDatabase::Retired => None,
+        })
+    }
+
+    /// Returns the schemas as JSON, and whether they come from the database of `incarnation`.
+    async fn query(
+        &self,
+        source: &str,
+        incarnation: u16,
+        tables: &[TableName],
+    ) -> Result<(String, bool), SourceError> {
+        // A previous database that is down must not delay the sessions that have caught up.
+        let _turn = self.queries.lock(&format!("{source}/{incarnation}")).await;
+        let (config, is_origin) = match self.origin(source, incarnation)? {
+            Some(config) => (config, true),
+            None => (
+                self.sources.connection_of(&self.sources.get(source)?)?,
+                false,
+            ),
+        };
         let mut connection = Connection::connect(&config, Replication::Off).await?;
-        Ok(catalog::table_schemas(&mut connection, tables).await?)
+        Ok((
+            catalog::table_schemas(&mut connection, tables).await?,
+            is_origin,
+        ))
     }
 }
 
@@ -59,6 +95,7 @@ impl StreamMetadata for SourceMetadata {
     async fn schemas(
         &self,
         stream: &str,
+        incarnation: u16,
         tables: &[TableName],
     ) -> Result<Vec<TableSchema>, String> {
         let source = self.state.borrow().source_of_stream(stream).cloned();
@@ -67,9 +104,14 @@ impl StreamMetadata for SourceMetadata {
         if !source.has_database() {
             return Ok(Vec::new());
         }
-        let json = timeout(QUERY_TIMEOUT, self.query(&source, tables)).await;
+        let json = timeout(QUERY_TIMEOUT, self.query(&source.name, incarnation, tables)).await;
         let json = json.map_err(|_| format!("the query took longer than {QUERY_TIMEOUT:?}"))?;
-        let json = json.map_err(|error| with_causes(&error))?;
-        parse_catalog(&json).map_err(|error| format!("unexpected result: {error}"))
+        let (json, is_origin) = json.map_err(|error| with_causes(&error))?;
+        let mut schemas =
+            parse_catalog(&json).map_err(|error| format!("unexpected result: {error}"))?;
+        if !is_origin {
+            schemas.iter_mut().for_each(forget_user_types);
+        }
+        Ok(schemas)
     }
 }

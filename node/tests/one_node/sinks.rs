@@ -7,4 +7,5 @@ mod failures;
 mod resync;
 mod rules;
 mod targets;
+mod upgrades;
 mod verify;

@@ -25,7 +25,10 @@ pub use self::{
     statement::Statement,
 };
 use crate::{
-    apply::change::{Change, Field},
+    apply::{
+        change::{Change, Field},
+        table::FIRST_USER_OID,
+    },
     decode::relations::Operation,
     dump::TableName,
 };
@@ -245,6 +248,22 @@ impl SchemaTracker {
         let tables = self.tables.entry(tracked.sent.schema.clone()).or_default();
         let replaced = tables.insert(tracked.sent.table.clone(), tracked);
         self.column_count -= replaced.as_ref().map_or(0, Tracked::size);
+    }
+}
+
+/// Removes the details of the columns with user-defined types, from a schema that describes rows of another database. The OID of
+/// such a type can belong to an unrelated type there.
+pub fn forget_user_types(schema: &mut TableSchema) {
+    for column in schema
+        .columns
+        .iter_mut()
+        .filter(|it| it.type_oid >= FIRST_USER_OID)
+    {
+        *column = ColumnSchema {
+            key_position: column.key_position,
+            generated: column.generated,
+            ..unknown_column(&column.name, 0)
+        };
     }
 }
 

@@ -189,6 +189,19 @@ impl Collector {
         }
     }
 
+    /// Forgets all tables and types if `delivery` comes from another database than the earlier messages. The session then sends
+    /// each schema again. Returns the incarnation of that database.
+    pub fn follow_switchover(&mut self, delivery: &Delivery) -> u16 {
+        if let Some(incarnation) = delivery
+            .incarnation()
+            .filter(|it| *it != self.tables.incarnation)
+        {
+            self.seal();
+            self.tables = Tables::of(incarnation);
+        }
+        self.tables.incarnation
+    }
+
     /// Returns whether the caller must call [`Self::add_types`] before it pushes `delivery`.
     #[must_use]
     pub fn lacks_types(&self, delivery: &Delivery) -> bool {
@@ -663,7 +676,7 @@ impl Collector {
             "an enum label was renamed"
         } else if schema.converts_rows {
             "a statement converted the values of a column"
-        } else if !follows && self.tables.has_lost_type(schema) {
+        } else if self.tables.has_lost_type(schema) {
             "values are written in binary format, because the source no longer has their type"
         } else if schema.lost_partition {
             // Old partitions are often removed from the source while the target should keep them.

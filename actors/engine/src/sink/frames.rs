@@ -40,6 +40,15 @@ impl Message {
     pub(super) fn schemas(&self) -> &[TableSchema] {
         self.rest.as_ref().map_or(&[], |rest| &rest.schemas)
     }
+
+    fn position(&self) -> Lsn {
+        self.dump_position.unwrap_or(self.ack.checkpoint.lsn)
+    }
+
+    /// Returns the incarnation to which the message's OIDs belong, if it has any.
+    fn incarnation(&self) -> Option<u16> {
+        (self.change.is_some() || !self.schemas().is_empty()).then(|| self.position().incarnation())
+    }
 }
 
 /// The contents of some frames.
@@ -55,7 +64,22 @@ impl Delivery {
     /// Removes and returns the messages from the first one at or after `limit`, if there is one.
     #[must_use]
     pub fn split_off(&mut self, limit: Lsn) -> Option<Self> {
-        let is_later = |it: &Message| it.dump_position.unwrap_or(it.ack.checkpoint.lsn) >= limit;
+        self.split_where(|it| it.position() >= limit)
+    }
+
+    /// Removes and returns the messages from the first one that belongs to another database, if there is one.
+    #[must_use]
+    pub fn split_at_switchover(&mut self) -> Option<Self> {
+        let first = self.incarnation()?;
+        self.split_where(|it| it.incarnation().is_some_and(|it| it != first))
+    }
+
+    /// Returns the incarnation of the first row or schema.
+    pub(super) fn incarnation(&self) -> Option<u16> {
+        self.messages.iter().find_map(Message::incarnation)
+    }
+
+    fn split_where(&mut self, is_later: impl Fn(&Message) -> bool) -> Option<Self> {
         let first = self.messages.iter().position(is_later)?;
         Some(Self {
             frames: self.frames.clone(),

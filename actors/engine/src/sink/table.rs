@@ -12,6 +12,10 @@ use crate::dump::TableName;
 /// OID of the type `text`.
 pub const TEXT_OID: u32 = 25;
 
+/// The reason for the resync of a table that a target has stored in another incarnation.
+pub const SWITCHED: &str =
+    "the source has switched to another database, in which the table has other OIDs";
+
 pub(super) const BYTEA_OID: u32 = 17;
 
 /// A table after column selection and masking. A changed schema is a new `Arc<Table>`, so sinks can
@@ -21,6 +25,10 @@ pub struct Table {
     pub name: TableName,
     /// Stays the same when the table is renamed. 0 if it is unknown.
     pub oid: u32,
+    /// The source's incarnation. OIDs and column numbers are comparable only within one, because a switchover changes the database.
+    pub incarnation: u16,
+    /// Whether the statement that recorded this schema has renamed the table.
+    pub is_renamed: bool,
     pub columns: Vec<Column>,
     /// The highest column number, including the columns that the sink does not select.
     pub last_number: u32,
@@ -87,6 +95,8 @@ impl Table {
                 table: schema.table.clone(),
             },
             oid: schema.oid,
+            incarnation: 0,
+            is_renamed: schema.former_name.is_some(),
             columns: schema.columns.iter().map(Column::new).collect(),
             last_number: schema.columns.iter().map(|it| it.number).max().unwrap_or(0),
             key: key.into_iter().map(|(_, index)| index).collect(),

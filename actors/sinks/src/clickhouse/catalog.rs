@@ -6,7 +6,9 @@ use pgcapture_engine::{codes::sink, dump::TableName, sink::error::SinkError};
 
 use super::{
     client::Client,
-    layout::{FORMAT, Layout, OWN_PREFIX, SNAPSHOT_PREFIX, storage_name, view_name},
+    layout::{
+        FORMAT, Layout, OWN_PREFIX, SNAPSHOT_PREFIX, fits_file_name, storage_name, view_name,
+    },
     position, sql,
 };
 
@@ -163,15 +165,23 @@ impl Catalog {
     ) -> Result<(), SinkError> {
         let view = view_name(name);
         let problem = match self.layouts.get(&view) {
-            Some(other) if other.name != *name => format!("{} has that name", other.name),
-            _ if view.starts_with(OWN_PREFIX) => "that name is reserved".to_owned(),
+            Some(other) if other.name != *name => format!(
+                "{} has that name. If that table no longer exists, drop the view and its storage table {} in ClickHouse, \
+                 and resume the sink. Otherwise",
+                other.name,
+                storage_name(other.id)
+            ),
+            _ if !fits_file_name(&self.database, &view) => {
+                "that name is too long for ClickHouse;".to_owned()
+            }
+            _ if view.starts_with(OWN_PREFIX) => "that name is reserved;".to_owned(),
             _ if comment.is_some_and(|it| storage_of_view(it).is_none()) => {
                 return Err(not_ours(&self.database, &view));
             }
             _ => return Ok(()),
         };
         let message = format!(
-            "{name} cannot be the ClickHouse view \"{view}\": {problem}; exclude the table"
+            "{name} cannot be the ClickHouse view \"{view}\": {problem} exclude or rename the table"
         );
         Err(SinkError::new(&sink::INCOMPATIBLE, message))
     }

@@ -19,6 +19,9 @@ pub(super) const OWN_PREFIX: &str = "_pgcapture_";
 /// The names of the snapshots that `sink verify` reads start with this.
 pub(super) const SNAPSHOT_PREFIX: &str = "_pgcapture_verify_";
 
+/// The 255 bytes of a file name, without the UUID, dots and extension that ClickHouse adds when it drops a table.
+const ESCAPED_NAMES_MAX: usize = 213;
+
 /// Stored as JSON, so fields may only be added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Layout {
@@ -31,6 +34,9 @@ pub(super) struct Layout {
     pub(super) writer: String,
     pub(super) name: TableName,
     pub(super) oid: u32,
+    /// The source's incarnation, to which the OIDs and column numbers belong.
+    #[serde(default)]
+    pub(super) incarnation: u16,
     /// In the source's order.
     pub(super) slots: Vec<Slot>,
     /// The IDs of the key's slots. Empty for a log of changes.
@@ -93,6 +99,14 @@ pub(super) fn view_name(name: &TableName) -> String {
     }
 }
 
+/// Returns whether ClickHouse can store a table of this name. The names of the database and the table become one file name.
+pub(super) fn fits_file_name(database: &str, table: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
+    let bytes = database.bytes().chain(table.bytes());
+    let escaped = bytes.map(|byte| if is_plain(byte) { 1 } else { "%00".len() });
+    escaped.sum::<usize>() <= ESCAPED_NAMES_MAX
+}
+
 /// Returns the prefix of the snapshots that are taken while a source has one owner.
 pub(super) fn snapshot_prefix(epoch: Epoch) -> String {
     format!("{SNAPSHOT_PREFIX}{}_", epoch.0)
@@ -105,6 +119,10 @@ pub(super) fn storage_name(id: u32) -> String {
 impl Layout {
     pub(super) const fn is_log(&self) -> bool {
         self.key.is_empty()
+    }
+
+    pub(super) const fn has_oid_of(&self, table: &Table) -> bool {
+        self.oid != 0 && self.oid == table.oid && self.incarnation == table.incarnation
     }
 
     pub(super) fn slot(&self, id: u32) -> Option<&Slot> {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use pgcapture_engine::{
     apply::table::FIRST_USER_OID,
     lsn::PgTime,
-    sink::table::{Column, Exactness, Table},
+    sink::table::{Column, Exactness, SWITCHED, Table},
 };
 
 use super::{
@@ -72,9 +72,7 @@ pub(super) fn reconcile(layouts: &[&Layout], table: &Table, context: &Context<'_
     let is_own = |it: &&Layout| it.writer == context.config.writer.id;
     let all = || layouts.iter().copied();
     let by_name = all().find(|it| it.name == table.name);
-    let by_oid = all()
-        .filter(is_own)
-        .filter(|it| it.oid == table.oid && it.oid != 0);
+    let by_oid = all().filter(is_own).filter(|it| it.has_oid_of(table));
     let by_oid = by_oid.max_by_key(|it| (!is_exact || context.trusts(it), it.revision));
     if is_exact && let Some(stored) = by_oid {
         return alter(stored, table, context, true);
@@ -82,6 +80,9 @@ pub(super) fn reconcile(layouts: &[&Layout], table: &Table, context: &Context<'_
     match by_name {
         Some(stored) if !is_own(&stored) => {
             create(table, context, Some("another sink wrote the table"))
+        }
+        Some(stored) if stored.incarnation != table.incarnation => {
+            carry_over(stored, table, context)
         }
         // A log keeps its entries, and a resync adds the new table's rows.
         Some(stored)
@@ -104,11 +105,37 @@ pub(super) fn reconcile(layouts: &[&Layout], table: &Table, context: &Context<'_
         }
         None => {
             // A layout from a newer catalog has the wrong OID if its table was renamed to this one.
-            let is_doubtful = |it: &Layout| it.oid == 0 || (is_exact && !context.trusts(it));
+            let is_foreign = |it: &Layout| it.incarnation != table.incarnation;
+            let is_doubtful =
+                |it: &Layout| it.oid == 0 || is_foreign(it) || (is_exact && !context.trusts(it));
             let mut former = all().filter(|it| is_doubtful(it) || table.oid == 0);
-            let may_be_renamed = by_oid.is_some() || former.any(|it| has_same_columns(it, table));
+            let may_be_renamed = by_oid.is_some()
+                || (table.is_renamed && all().any(is_foreign))
+                || former.any(|it| has_same_columns(it, table));
             create(table, context, may_be_renamed.then_some(REPLACED))
         }
+    }
+}
+
+/// Plans for a table whose layout describes another database of the source. Only the names are comparable, and the rows stay
+/// readable until the resync ends.
+fn carry_over(stored: &Layout, table: &Table, context: &Context<'_>) -> Plan {
+    let mut stored = stored.clone();
+    stored.incarnation = table.incarnation;
+    // A failover of PostgreSQL also starts an incarnation, and keeps the OIDs.
+    if table.exactness != Exactness::Exact
+        && stored.details() == Details::of(table)
+        && has_same_shape(&stored, table, context)
+    {
+        return note_details(&stored, table, context);
+    }
+    (stored.oid, stored.last_number, stored.noted) = (0, 0, None);
+    for slot in &mut stored.slots {
+        slot.source.number = 0;
+    }
+    Plan {
+        resync: Some(SWITCHED),
+        ..alter(&stored, table, context, false)
     }
 }
 
@@ -124,6 +151,7 @@ pub(super) fn create(table: &Table, context: &Context<'_>, resync: Option<&'stat
         writer: context.config.writer.id.clone(),
         name: table.name.clone(),
         oid: table.oid,
+        incarnation: table.incarnation,
         key: key_of(table, &slots),
         last_slot: slots.last().map_or(0, |slot| slot.id),
         last_number: table.last_number,

@@ -41,6 +41,7 @@ async fn the_target_follows_schemas_and_survives_failures() -> Result<()> {
     schemas::interrupted_changes(&server).await?;
     target::late_statement(&server).await?;
     target::checks(&server).await?;
+    target::long_names(&server).await?;
     target::ownership(&server).await?;
     target::errors(&mut server).await
 }

@@ -170,7 +170,7 @@ impl Writer {
     fn can_skip(&self, table: &Table) -> bool {
         // A migration often adds the key in a later statement, so only a row needs one.
         let is_its_log =
-            |it: &&Layout| it.is_log() && (it.oid == table.oid || it.name == table.name);
+            |it: &&Layout| it.is_log() && (it.has_oid_of(table) || it.name == table.name);
         let awaits_key = table.key.is_empty() && !self.catalog.layouts().iter().any(is_its_log);
         table.exactness == Exactness::Key || awaits_key
     }
@@ -229,8 +229,7 @@ impl Writer {
         if table.exactness != Exactness::Key || (table.key.is_empty() && stored.is_none()) {
             self.follow(table, event).await?;
         } else if !is_usable {
-            let is_renamed =
-                table.oid != 0 && self.catalog.layouts().iter().any(|it| it.oid == table.oid);
+            let is_renamed = self.catalog.layouts().iter().any(|it| it.has_oid_of(table));
             if stored.is_some() || is_renamed {
                 let reason = "a delete does not match the table in the target";
                 self.repairs

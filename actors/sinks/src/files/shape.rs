@@ -4,7 +4,7 @@
 
 use pgcapture_engine::{
     dump::TableName,
-    sink::table::{Column, Exactness, Table},
+    sink::table::{Column, Exactness, SWITCHED, Table},
 };
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +15,9 @@ use super::field::Field;
 pub(super) struct Shape {
     pub(super) name: TableName,
     pub(super) oid: u32,
+    /// The source's incarnation, to which the OIDs and column numbers belong.
+    #[serde(default)]
+    pub(super) incarnation: u16,
     /// The names of the key's fields, or of its columns in a JSON format. They are sorted.
     pub(super) key: Vec<String>,
     /// Empty unless the format is Parquet.
@@ -46,6 +49,7 @@ impl Shape {
         Self {
             name: table.name.clone(),
             oid: table.oid,
+            incarnation: table.incarnation,
             key,
             fields: fields.iter().map(|(_, field)| field.clone()).collect(),
         }
@@ -105,12 +109,23 @@ pub(super) fn transition(
     fields: &[(usize, Field)],
 ) -> Transition {
     let mut added = Vec::new();
-    if by_oid.is_some_and(|before| before.name != after.name) {
+    // After a switchover, the shape under the table's former name has another OID.
+    let is_unseen_rename = table.is_renamed && table.incarnation > 0 && by_oid.is_none();
+    if is_unseen_rename || by_oid.is_some_and(|before| before.name != after.name) {
         return Transition::Stale("the table was renamed".to_owned());
     }
     let Some(before) = by_name else {
         return Transition::Compatible { added };
     };
+    if before.incarnation != after.incarnation {
+        // A failover of PostgreSQL also starts an incarnation, and keeps the OIDs.
+        let is_same =
+            (before.oid, &before.key, &before.fields) == (after.oid, &after.key, &after.fields);
+        return match is_same && table.exactness != Exactness::Exact {
+            true => Transition::Compatible { added },
+            false => Transition::Stale(SWITCHED.to_owned()),
+        };
+    }
     if before.oid != after.oid && before.oid != 0 && after.oid != 0 {
         return Transition::Stale("another table took its name".to_owned());
     }

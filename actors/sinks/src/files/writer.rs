@@ -91,6 +91,10 @@ impl FileSink {
         self.shapes.extend(loaded);
         for (group, directories) in groups.iter_mut().zip(directories) {
             [group.by_name, group.by_oid] = directories.map(|it| self.shapes.get(&it?)?.clone());
+            let incarnation = group.table.as_ref().map(|table| table.incarnation);
+            group
+                .by_oid
+                .take_if(|it| Some(it.incarnation) != incarnation);
         }
         Ok(())
     }

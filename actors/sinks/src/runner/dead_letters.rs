@@ -43,6 +43,8 @@ pub(super) fn table() -> Arc<Table> {
             table: "dead_letters".to_owned(),
         },
         oid: 0,
+        incarnation: 0,
+        is_renamed: false,
         last_number: 0,
         columns: columns.collect(),
         key: Vec::new(),

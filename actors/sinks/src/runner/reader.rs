@@ -110,11 +110,7 @@ pub(super) async fn read(
             permit = subscription.take_permit();
             let malformed =
                 |error: MalformedBatch| SinkError::new(&sink::NO_STREAM, error.to_string());
-            let delivery = frames::parse(&bytes).map_err(malformed)?;
-            if collector.lacks_types(&delivery) {
-                collector.add_types(host.types().await?);
-            }
-            held = Some(delivery);
+            held = Some(frames::parse(&bytes).map_err(malformed)?);
         }
         let Some(mut delivery) = held.take() else {
             continue;
@@ -123,13 +119,32 @@ pub(super) async fn read(
             .borrow_and_update()
             .and_then(|limit| delivery.split_off(limit));
         collector.limit_batch_bytes(host.batch_bytes_max());
-        collector.push(&delivery, started.elapsed());
+        collect(&mut collector, delivery, host, started).await?;
         // A rejected row ends the loop before the next report.
         report_collected(&collector, status);
         for range in collector.take_rejected_ranges() {
             subscription.requeue(range, OUTDATED_RANGE).await?;
         }
     }
+}
+
+/// Adds messages to the collector, each with the types of the database that it comes from.
+async fn collect(
+    collector: &mut Collector,
+    delivery: Delivery,
+    host: &dyn Host,
+    started: Instant,
+) -> Result<(), SinkError> {
+    let mut rest = Some(delivery);
+    while let Some(mut delivery) = rest {
+        rest = delivery.split_at_switchover();
+        let incarnation = collector.follow_switchover(&delivery);
+        if collector.lacks_types(&delivery) {
+            collector.add_types(host.types(incarnation).await?);
+        }
+        collector.push(&delivery, started.elapsed());
+    }
+    Ok(())
 }
 
 fn report_collected(collector: &Collector, status: &watch::Sender<Status>) {

@@ -232,7 +232,7 @@ impl Host for Shared {
         Ok(Box::new(self.clone()))
     }
 
-    async fn types(&self) -> Result<Vec<TypeLayout>, SinkError> {
+    async fn types(&self, _: u16) -> Result<Vec<TypeLayout>, SinkError> {
         Ok(Vec::new())
     }
 

@@ -19,6 +19,8 @@ const STREAMS_MAX: usize = 16;
 
 /// The types of a stream are looked up at most this often.
 const FRESH_FOR: Duration = Duration::from_secs(30);
+/// Known types are looked up again after this time, because a switchover gives their OIDs to other types.
+const AGE_MAX: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Default)]
 pub(super) struct TypeCache(Mutex<BTreeMap<String, (Arc<Types>, Instant)>>);
@@ -34,9 +36,15 @@ impl TypeCache {
     pub(super) async fn get(&self, api: &Api, stream: &str, change: &Change) -> Arc<Types> {
         let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let cached = lock().get(stream).cloned();
-        if let Some((types, _)) =
-            cached.filter(|(types, at)| !lacks_type(types, change) || at.elapsed() < FRESH_FOR)
-        {
+        let is_usable = |(types, at): &(Arc<Types>, Instant)| {
+            at.elapsed()
+                < if lacks_type(types, change) {
+                    FRESH_FOR
+                } else {
+                    AGE_MAX
+                }
+        };
+        if let Some((types, _)) = cached.filter(is_usable) {
             return types;
         }
         let request = ExplainOidsRequest {

@@ -38,7 +38,7 @@ use crate::{
         router::{Registry, UriRouter},
     },
     sinks::{Destinations, Services, Sinks},
-    sources::Sources,
+    sources::{Secrets, Sources},
     upgrades::Upgrades,
 };
 
@@ -130,7 +130,8 @@ impl Context {
         let ranges = ranges(bootstrap, &dumps, leader.clone(), &memory);
         sources.set_routes(routes.clone());
         let all_ranges = with_external(&ranges, &options, &operations, &stops);
-        let gateway = gateway(config, bootstrap, &sources, &routes, all_ranges, &memory);
+        let metadata = metadata(config, raft, &sources);
+        let gateway = gateway(config, bootstrap, &metadata, &routes, all_ranges, &memory);
         let followers = followers(config, raft, routes.clone(), &sources);
         let upgrades = Upgrades::new(config, &consensus, &sources, &followers);
         let owners = owners(bootstrap, &gateway);
@@ -138,6 +139,7 @@ impl Context {
             consensus: Arc::clone(&consensus),
             cursors: Arc::new(raft.clone()),
             sources: Arc::clone(&sources),
+            metadata,
             gateway: gateway.clone(),
             owners: owners.clone(),
             dumps: dumps.clone(),
@@ -281,11 +283,20 @@ fn routes(bootstrap: &Bootstrap, logs: &Arc<Logs>) -> Routes {
     })
 }
 
+fn metadata(config: &Config, raft: &RaftConsensus, sources: &Arc<Sources>) -> Arc<SourceMetadata> {
+    let secrets = Secrets::of_replicas(config);
+    Arc::new(SourceMetadata::new(
+        raft.state(),
+        Arc::clone(sources),
+        secrets,
+    ))
+}
+
 /// Starts the gateway with access to every change log in the cluster.
 fn gateway(
     config: &Config,
     bootstrap: &Bootstrap,
-    sources: &Arc<Sources>,
+    metadata: &Arc<SourceMetadata>,
     routes: &Routes,
     ranges: Arc<dyn RangeSource>,
     memory: &MemoryBudget,
@@ -304,9 +315,6 @@ fn gateway(
         ..GatewayLimits::default()
     };
     let gateway = GatewayHandle::start(Arc::new(resolver), Arc::new(raft.clone()), ranges, limits);
-    gateway.set_metadata(Arc::new(SourceMetadata::new(
-        raft.state(),
-        Arc::clone(sources),
-    )));
+    gateway.set_metadata(Arc::<SourceMetadata>::clone(metadata));
     gateway
 }

@@ -17,7 +17,10 @@ use pgcapture_engine::{
 use pgcapture_proto::{admin::v1::TypeLayout, pgcapture::TableSchema};
 use tokio::time::timeout;
 
-use crate::sources::{SourceError, Sources};
+use crate::{
+    metadata::SourceMetadata,
+    sources::{SourceError, Sources},
+};
 
 /// Maximum time for connecting and for all queries of one call.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -132,15 +135,20 @@ pub(super) async fn published_name(
     .await
 }
 
-/// Returns the user-defined types. None is known for a source without a database.
+/// Returns the user-defined types of an incarnation. None is known without its database.
 pub(super) async fn types(
-    sources: &Sources,
+    metadata: &SourceMetadata,
     source: &Source,
+    incarnation: u16,
 ) -> Result<Vec<TypeLayout>, SourceError> {
     if !source.has_database() {
         return Ok(Vec::new());
     }
-    bounded(async { user_types(&mut connect(sources, source).await?).await }).await
+    let Some(config) = metadata.origin(&source.name, incarnation)? else {
+        return Ok(Vec::new());
+    };
+    let connect = Box::pin(Connection::connect(&config, Replication::Off));
+    bounded(async { user_types(&mut connect.await?).await }).await
 }
 
 async fn connect(sources: &Sources, source: &Source) -> Result<Connection, SourceError> {

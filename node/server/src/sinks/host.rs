@@ -225,8 +225,8 @@ impl Host for NodeHost {
         }))
     }
 
-    async fn types(&self) -> Result<Vec<TypeLayout>, SinkError> {
-        let types = catalog::types(&self.services.sources, &self.sink.source);
+    async fn types(&self, incarnation: u16) -> Result<Vec<TypeLayout>, SinkError> {
+        let types = catalog::types(&self.services.metadata, &self.sink.source, incarnation);
         types.await.map_err(no_stream)
     }
 

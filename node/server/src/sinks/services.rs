@@ -24,13 +24,17 @@ use super::{
     access::{Destinations, NodeAccess},
     spec::StoredSink,
 };
-use crate::sources::{SourceError, Sources};
+use crate::{
+    metadata::SourceMetadata,
+    sources::{SourceError, Sources},
+};
 
 #[derive(Debug)]
 pub(crate) struct Services {
     pub(crate) consensus: Arc<dyn Consensus>,
     pub(crate) cursors: Arc<dyn CursorStore>,
     pub(crate) sources: Arc<Sources>,
+    pub(crate) metadata: Arc<SourceMetadata>,
     pub(crate) gateway: GatewayHandle,
     pub(crate) owners: SubscriptionOwners,
     pub(crate) dumps: DumpControllerHandle,

@@ -77,6 +77,21 @@ fn record(tracker: &mut SchemaTracker, columns: &[&str]) -> Vec<TableSchema> {
 }
 
 #[test]
+fn a_user_defined_type_of_another_database_describes_no_row() {
+    let mut other = table(Origin::Catalog, &["id", "a"]);
+    other.columns[1].type_oid = 20_000;
+    forget_user_types(&mut other);
+    let catalog = [(TableName::public("t"), Some(other))].into();
+    let mut inserted = insert(&["id", "a"]);
+    inserted.new[1].type_oid = 20_000;
+    // A delete must still list the column, because a sink's rule may name it.
+    for row in [inserted, row(Operation::Delete, &["id"], &[])] {
+        let schema = sent(&mut SchemaTracker::default(), &row, &catalog);
+        assert_eq!(numbers(&schema), [("id", 1), ("a", 0)]);
+    }
+}
+
+#[test]
 fn the_catalog_is_read_for_the_first_row_only() {
     let (mut tracker, none) = (SchemaTracker::default(), Catalog::new());
     let first = insert(&["id", "a"]);

@@ -27,6 +27,8 @@ const TABLES_MAX: usize = 100_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Tables {
+    /// The source's incarnation, to which all OIDs below belong.
+    pub(super) incarnation: u16,
     /// By schema name, then by table name, so that a lookup allocates nothing.
     entries: BTreeMap<String, BTreeMap<String, Entry>>,
     names: HashMap<u32, TableName>,
@@ -70,6 +72,13 @@ pub(super) enum Difference {
 }
 
 impl Tables {
+    pub(super) fn of(incarnation: u16) -> Self {
+        Self {
+            incarnation,
+            ..Self::default()
+        }
+    }
+
     pub(super) const fn is_full(&self) -> bool {
         self.count > TABLES_MAX
     }
@@ -237,6 +246,7 @@ impl Tables {
             return Ok(Some((Arc::clone(mapping), false)));
         }
         let mut source = Table::new(&entry.schema, Arc::clone(&self.types));
+        source.incarnation = self.incarnation;
         if entry.is_unconfirmed && source.exactness == Exactness::Columns {
             source.exactness = Exactness::Key;
         }

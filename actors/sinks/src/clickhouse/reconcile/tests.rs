@@ -96,6 +96,50 @@ fn a_statement_matches_columns_by_number() {
     assert_eq!(added_again.resync, None);
 }
 
+/// Returns the table as it is in the source's next incarnation.
+fn switched(table: Table) -> Table {
+    Table {
+        incarnation: 1,
+        ..table
+    }
+}
+
+#[test]
+fn column_numbers_from_before_a_switchover_are_not_compared() {
+    // The table keeps its OID, and its columns move up into the place of a dropped one.
+    let before = exact(&[("a", 3, TEXT), ("b", 4, TEXT)]);
+    let without_a = switched(exact(&[("b", 3, TEXT)]));
+    let plan = Database::with(&before).follow(&without_a);
+    assert_eq!(slots(&plan), [("id", 1), ("b", 3)]);
+    assert_eq!((plan.layout.id, plan.resync), (1, Some(SWITCHED)));
+
+    // Once a row has shown the new numbers, a statement needs no resync.
+    let mut database = Database::with(&before);
+    let plan = database.follow(&switched(from_catalog(AB)));
+    assert_eq!(plan.resync, Some(SWITCHED));
+    let plan = database.follow(&without_a);
+    assert_eq!(
+        (slots(&plan), plan.resync),
+        (vec![("id", 1), ("b", 3)], None)
+    );
+
+    let unchanged = Database::with(&exact(AB)).follow(&switched(from_catalog(AB)));
+    assert_eq!((unchanged.layout.incarnation, unchanged.resync), (1, None));
+}
+
+#[test]
+fn an_oid_from_before_a_switchover_identifies_no_table() {
+    for (is_renamed, resync) in [(false, None), (true, Some(REPLACED))] {
+        let other = Table {
+            name: name("other"),
+            is_renamed,
+            ..switched(exact(&[("c", 2, TEXT)]))
+        };
+        let plan = Database::with(&exact(AB)).follow(&other);
+        assert_eq!((plan.layout.id, plan.resync), (0, resync));
+    }
+}
+
 #[test]
 fn a_catalog_that_was_read_after_a_statement_is_not_trusted() {
     let mut database = Database::with(&from_catalog(AB));

@@ -74,6 +74,25 @@ pub(super) async fn checks(server: &ClickHouse) -> Result<()> {
     Ok(())
 }
 
+/// The server counts nine bytes for each of these characters, and four for the database's name.
+pub(super) async fn long_names(server: &ClickHouse) -> Result<()> {
+    let named = |suffix: &str| {
+        let mut table = Table::clone(&orders());
+        table.name.table = format!("{}{suffix}", "表".repeat(23));
+        std::sync::Arc::new(table)
+    };
+    let (longest, too_long) = (named("ab"), named("abc"));
+    let mut it = Fixture::open(server, "long").await?;
+    assert_eq!(check(&it.target, &too_long).await, Err("PGC-K09"));
+    let rejected = it.failure([insert(1, &too_long, &["1", "a"])]).await;
+    assert_eq!(rejected, "PGC-K09");
+    it.reopen().await?;
+    it.write([insert(2, &longest, &["1", "a"])]).await?;
+    let view = format!("SELECT note FROM $.`{}`", longest.name.table);
+    assert!(it.query(&view).await?.ends_with('a'));
+    Ok(())
+}
+
 pub(super) async fn ownership(server: &ClickHouse) -> Result<()> {
     let (mut old, t) = (Fixture::open(server, "owned").await?, orders());
     old.write([insert(100, &t, &["1", "a"])]).await?;

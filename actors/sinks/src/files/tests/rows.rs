@@ -180,6 +180,12 @@ async fn renamed_and_retyped_columns(duckdb: &mut DuckDb) -> Result<()> {
     assert_eq!(lake.write([dumped]).await, [""; 0]);
     lake.write([event(12, Body::DumpEnd(name("orders")))]).await;
     assert_eq!(lake.orders(duckdb, "id, remark, size").await?, ["1|a|five"]);
+
+    // DuckDB reads both spellings under the first one.
+    let third = altered(&second, |it| it.columns[1].name = "Remark".to_owned());
+    let update = row(13, &third, Update, vec![int8(1), Cell::Absent, text("six")]);
+    assert_eq!(lake.write([update]).await.len(), 1);
+    assert_eq!(lake.orders(duckdb, "id, remark, size").await?, ["1|a|six"]);
     Ok(())
 }
 
@@ -240,7 +246,7 @@ async fn only_changes_that_invalidate_earlier_files_request_a_resync() -> Result
         change(&mut table.columns[2]);
     }
     type Change = fn(&mut Table);
-    let cases: [(Change, &str); 13] = [
+    let cases: [(Change, &str); 17] = [
         (|_| {}, ""),
         (|it| it.columns.truncate(1), ""),
         (|it| it.columns[1].type_oid = 1043, ""),
@@ -257,6 +263,19 @@ async fn only_changes_that_invalidate_earlier_files_request_a_resync() -> Result
         ),
         (|it| it.key = vec![1], "new key"),
         (|it| it.oid += 1, "took its name"),
+        (
+            |it| (it.incarnation, it.columns[1].number) = (1, 3),
+            "another database",
+        ),
+        (
+            |it| (it.incarnation, it.exactness) = (1, Exactness::Columns),
+            "",
+        ),
+        (|it| (it.incarnation, it.name) = (1, name("same_oid")), ""),
+        (
+            |it| (it.incarnation, it.name, it.is_renamed) = (1, name("other"), true),
+            "table was renamed",
+        ),
         (|it| it.name = name("other"), "table was renamed"),
         (
             |it| add(it, |it| it.default_expression = Some("f()".into())),

@@ -154,6 +154,11 @@ fn a_type_that_the_source_no_longer_has_needs_a_resync() {
     ) = (20_000, 0);
     let mut lost = Session::new(&[]);
     assert_eq!(lost.requests([statement(with_enum.clone())]), ["users"]);
+    let mut following = Session::with(&[], true, None);
+    assert_eq!(
+        following.requests([statement(with_enum.clone())]),
+        ["users"]
+    );
     let mut known = Session::new(&[]);
     known.collector.add_types(vec![TypeLayout {
         oid: 20_000,
