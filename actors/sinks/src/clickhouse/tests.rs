@@ -35,6 +35,7 @@ async fn the_target_follows_schemas_and_survives_failures() -> Result<()> {
     let mut server = ClickHouse::start().await?;
     schemas::columns(&server).await?;
     schemas::tables(&server).await?;
+    schemas::switchovers(&server).await?;
     schemas::inexact_schemas(&server).await?;
     schemas::text_columns(&server).await?;
     schemas::widened_arrays(&server).await?;

@@ -11,8 +11,8 @@ use pgcapture_engine::{
     dump::TableName,
     sink::{
         error::SinkError,
-        event::{Batch, Body, Event},
-        table::{Exactness, Table},
+        event::{Batch, Body, Event, Operation},
+        table::{Exactness, SWITCHED, Table},
     },
 };
 
@@ -187,8 +187,11 @@ impl Writer {
         let plan = reconcile(&self.catalog.layouts(), table, &context);
         let has_view = self.catalog.check_view(&table.name).await?;
         let is_lost = has_view && self.catalog.get(&table.name).is_none();
+        // No dump spans a switchover, so one that has a table's first row already is the resync.
+        let is_dumped = matches!(&event.body, Body::Row(it) if it.operation == Operation::Read);
         if let Some(reason) = plan
             .resync
+            .filter(|it| !(is_dumped && *it == SWITCHED))
             .or(is_lost.then_some("its storage table was dropped"))
         {
             self.repairs

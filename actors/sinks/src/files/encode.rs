@@ -11,7 +11,7 @@ use pgcapture_engine::{
         event::{Batch, Body, Event, Operation, Row},
         rules::ColumnList,
         settings::Format,
-        table::{Exactness, Table},
+        table::{Exactness, SWITCHED, Table},
     },
 };
 
@@ -41,6 +41,7 @@ pub(super) struct Encoding {
 /// The events of a batch that belong to one table, or its logical messages.
 #[derive(Debug, Default)]
 pub(super) struct Group {
+    starts_with_dump_row: bool,
     pub(super) name: Option<TableName>,
     /// `None` for a truncate or the end of a resync.
     pub(super) table: Option<Arc<Table>>,
@@ -77,6 +78,7 @@ pub(super) fn groups(batch: &Batch) -> Vec<Group> {
             place = *places.entry(event.table()).or_insert_with(|| {
                 groups.push(Group {
                     name: event.table().cloned(),
+                    starts_with_dump_row: matches!(&event.body, Body::Row(it) if it.operation == Operation::Read),
                     ..Group::default()
                 });
                 groups.len() - 1
@@ -132,7 +134,13 @@ impl Encoded {
             }
         }
         let last = (group.by_name.as_deref(), group.by_oid.as_deref());
-        Ok(shape::transition(last, &shape, table, fields))
+        Ok(match shape::transition(last, &shape, table, fields) {
+            // No dump spans a switchover, so this one already is the resync.
+            Transition::Stale(reason) if reason == SWITCHED && group.starts_with_dump_row => {
+                Transition::Compatible { added: Vec::new() }
+            }
+            other @ (Transition::Compatible { .. } | Transition::Stale(_)) => other,
+        })
     }
 
     fn request_resync(&mut self, batch: &Batch, group: &Group, reason: String) {

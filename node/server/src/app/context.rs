@@ -116,7 +116,6 @@ impl Context {
     ) -> Self {
         let (raft, spec, peers) = (&bootstrap.raft, &bootstrap.spec, &bootstrap.peer_channels);
         let consensus: Arc<dyn Consensus> = Arc::new(raft.clone());
-        let cluster = raft.identity().cluster;
         let logs = Arc::new(Logs::new(config));
         let memory = logs.memory().clone();
         let sources = sources(config, raft, &logs);
@@ -155,7 +154,7 @@ impl Context {
             configurer: Arc::new(configurer),
             doctor: Arc::new(Doctor::new(config, &sources, &registry.replicas)),
             spec: spec.clone(),
-            cluster: cluster.to_string(),
+            cluster: raft.identity().cluster.to_string(),
             raft: raft.clone(),
             leader,
             raft_gate: bootstrap.raft_gate.clone(),

@@ -81,6 +81,28 @@ pub(super) async fn columns(server: &ClickHouse) -> Result<()> {
     Ok(())
 }
 
+pub(super) async fn switchovers(server: &ClickHouse) -> Result<()> {
+    let mut it = Fixture::open(server, "switchovers").await?;
+    let in_incarnation = |incarnation: u16| {
+        Arc::new(Table {
+            oid: 100 + u32::from(incarnation),
+            incarnation,
+            exactness: Exactness::Columns,
+            ..Table::clone(&orders())
+        })
+    };
+    it.write([insert(1, &in_incarnation(0), &["1", "a"])])
+        .await?;
+    it.write([insert(2, &in_incarnation(1), &["2", "b"])])
+        .await?;
+    assert_eq!(it.requested(), "orders");
+    let dumped = row(3, &in_incarnation(2), Operation::Read, cells(&["2", "b"]));
+    it.write([dumped]).await?;
+    assert_eq!(it.requested(), "");
+    assert_eq!(it.view("orders").await?, "id,note 1,a 2,b");
+    Ok(())
+}
+
 pub(super) async fn tables(server: &ClickHouse) -> Result<()> {
     let mut it = Fixture::open(server, "tables").await?;
     let named = |table, oid| Table {

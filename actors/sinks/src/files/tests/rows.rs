@@ -299,6 +299,18 @@ async fn only_changes_that_invalidate_earlier_files_request_a_resync() -> Result
 }
 
 #[tokio::test]
+async fn a_dump_after_a_switchover_requests_no_further_resync() -> Result<()> {
+    for (operation, count) in [(Insert, 1), (Read, 0)] {
+        let lake = Lake::new(Format::Parquet)?;
+        lake.write(ddl(1, &orders())).await;
+        let switched = altered(&orders(), |it| (it.incarnation, it.oid) = (1, 7));
+        let first = row(2, &switched, operation, vec![int8(1), text("a")]);
+        assert_eq!(lake.write([first]).await.len(), count);
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_column_that_is_selected_again_is_not_taken_for_a_new_one() -> Result<()> {
     let lake = Lake::new(Format::Parquet)?;
     let whole = altered(&orders(), |it| it.columns.push(column("size", 3, 20)));
