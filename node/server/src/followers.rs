@@ -69,6 +69,10 @@ impl Followers {
         }
     }
 
+    pub(crate) fn cursors(&self) -> &dyn CursorStore {
+        &*self.cursors
+    }
+
     /// The replica passwords stored on this node.
     pub(crate) const fn secrets(&self) -> &Secrets {
         &self.secrets

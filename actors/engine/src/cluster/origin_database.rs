@@ -1,6 +1,7 @@
 //! Finds the database whose catalog describes a change. The two databases of an upgrade have different OIDs and column numbers.
 
 use super::{follower::Follower, state::State, upgrade::Switchover};
+use crate::lsn::Lsn;
 
 /// The database in which a change was committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,18 +32,22 @@ impl State {
         let replica = upgrade.and_then(|it| self.followers.get(&it.replica));
         replica.map_or(OriginDatabase::Retired, OriginDatabase::Replica)
     }
+
+    /// Returns whether a reader at `position` has not read all changes from before the source's latest switchover.
+    #[must_use]
+    pub fn is_before_switchover(&self, source: &str, position: Lsn) -> bool {
+        let point = self.sources.get(source).and_then(|it| it.cutover_point);
+        point.is_some_and(|it| position < it.from)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        cluster::{
-            CutoverPoint, Upgrade,
-            fixtures::{add_source, follower, two_nodes},
-            protocol::PROTOCOL_JOB_SPECS,
-        },
-        lsn::Lsn,
+    use crate::cluster::{
+        CutoverPoint, Upgrade,
+        fixtures::{add_source, follower, two_nodes},
+        protocol::PROTOCOL_JOB_SPECS,
     };
 
     #[test]

@@ -204,9 +204,10 @@ pub const SCHEMAS_UNAVAILABLE: ErrorCode = ErrorCode {
     title: "the table schemas cannot be read from the source",
     text: "A session with the option `Schemas` reads a table's schema from the source's catalog before it \
            delivers the table's first row. The node that serves the session could not query the source. \
-           Sessions without this option are not affected.",
-    next: "make sure that every node can log in to the source, then reconnect; delivery resumes from the \
-           committed position",
+           Changes from before a cutover or rollback need the upgrade's other database instead. Sinks use this \
+           option too. Sessions without it are not affected.",
+    next: "make sure that every node can log in to the source, and during an upgrade to both of its databases; a \
+           sink then continues, and a consumer resumes from its committed position when it reconnects",
 };
 
 pub const EVICTED: ErrorCode = ErrorCode {

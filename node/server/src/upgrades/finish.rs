@@ -10,6 +10,7 @@ use pgcapture_engine::{
     apply::upgrade::listed,
     cluster::{OperatorMessage, Source, UpgradeCommand},
     codes::upgrade::{LEFT_OVER, NOT_FENCED},
+    sink::settings::CONSUMER_PREFIX,
 };
 
 use super::{
@@ -83,6 +84,7 @@ impl Upgrades {
         ];
         let other = Box::pin(self.check_direction(pair)).await?;
         actions.extend(bypass_warning(&replica.url, &other));
+        actions.extend(self.lagging_sinks_warning(source));
         if !dry_run {
             // The cleanup itself reports a database that it cannot connect to.
             if let Ok((other, _)) = other {
@@ -91,6 +93,23 @@ impl Upgrades {
             actions.extend(lines(&Box::pin(self.end(pair)).await?));
         }
         Ok(actions)
+    }
+
+    /// Only the other database describes the types of the changes from before the switchover.
+    fn lagging_sinks_warning(&self, source: &Source) -> Option<String> {
+        let (state, positions) = (self.state(), self.followers.cursors().local_positions());
+        let lagging = positions.iter().filter(|(id, position)| {
+            id.stream == source.stream && state.is_before_switchover(&source.name, position.lsn)
+        });
+        let sinks = lagging.filter_map(|(id, _)| id.consumer.strip_prefix(CONSUMER_PREFIX));
+        let sinks: Vec<_> = sinks.map(str::to_owned).collect();
+        (!sinks.is_empty()).then(|| {
+            format!(
+                "risk a resync or a halt of the sinks that have not caught up with the switchover, because they lose the \
+                 user-defined types of their pending changes: {}",
+                listed(&sinks)
+            )
+        })
     }
 
     async fn end(&self, pair: &Pair) -> Result<Vec<OperatorMessage>, SourceError> {

@@ -6,6 +6,7 @@ use pgcapture_harness::{
         clickhouse::{ClickHouse, PASSWORD},
         lake::DuckDb,
     },
+    until,
 };
 
 use crate::support::sinks::{SinkFixture, until_settled};
@@ -49,7 +50,10 @@ async fn pending_changes_and_later_ddl_are_right_after_a_cutover() -> Result<()>
     new.sql("INSERT INTO t VALUES (4, 'a4', 'b4', 'fine', '{sad}')")
         .await?;
     it.server.until("SELECT max(id) FROM t", "4").await?;
-    it.node.run("sink resume olap\nsink resume lake").await?;
+    let resume = "upgrade finish shop --dry-run # not caught up with the switchover … lake, olap
+                  sink resume olap
+                  sink resume lake";
+    it.node.run(resume).await?;
 
     let wanted = "SELECT id, b, m, moods[1] FROM t WHERE m <> 'sad' ORDER BY id";
     let table = it.path("lake/public/t");
@@ -73,5 +77,11 @@ async fn pending_changes_and_later_ddl_are_right_after_a_cutover() -> Result<()>
         .await?;
     it.server.until("SELECT max(b) FROM t", "last").await?;
     it.until_equal(wanted, olap).await?;
-    until_settled(&it.node, "olap").await.map(drop)
+    until_settled(&it.node, "olap").await?;
+    until("a plan without a warning", async || {
+        let plan = it.node.run("upgrade finish shop --dry-run").await;
+        let plan = plan.map_err(|error| format!("{error:#}"))?.stdout;
+        (!plan.contains("not caught up")).then_some(()).ok_or(plan)
+    })
+    .await
 }

@@ -14,7 +14,10 @@ use pgcapture_values::{
 };
 
 use super::syntax::Literal;
-use crate::sink::table::{Column, Table};
+use crate::{
+    apply::table::FIRST_USER_OID,
+    sink::table::{Column, Table},
+};
 
 #[derive(Debug)]
 pub(super) enum Constant {
@@ -111,6 +114,12 @@ impl Constant {
             (_, Literal::Bool(_) | Literal::Number(_)) => None,
         };
         constant.ok_or_else(|| {
+            if column.type_name.is_empty() && !(1..FIRST_USER_OID).contains(&oid) {
+                return format!(
+                    "the source no longer has the type of column \"{name}\" in a pending change, as after the end of an \
+                     upgrade; to keep this filter, remove the sink and add it again with --dump"
+                );
+            }
             format!(
                 "column \"{name}\" of type {} cannot be compared with this constant; filters compare \
                  numbers, booleans, text, enums, uuids, dates and timestamps, and a timestamptz needs \

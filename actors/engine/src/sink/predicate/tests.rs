@@ -131,6 +131,7 @@ fn unsupported_conditions_are_errors() {
         ("c = 1-2", INT8, "cannot be compared"),
         ("c < 'a'", TEXT, "only =, <> and IN"),
         ("c = '{}'", 3802, "cannot be compared"),
+        ("c = 'sad'", 20_000, "no longer has the type"),
         ("c > '2030-01-31 08:00'", 1184, "needs an offset"),
     ] {
         let error = result(condition, oid, None).unwrap_err();
