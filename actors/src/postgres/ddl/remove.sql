@@ -20,7 +20,7 @@ BEGIN
             'default_privileges', 'delete_membership',
             'detach_correction', 'detach_once', 'detach_preparation', 'detached_partition', 'dropped_objects',
             'empty_spares', 'exact_grant', 'exact_index', 'find_relation', 'first_statement', 'forget_readers',
-            'forget_rows', 'forget_table', 'former_grantees', 'granted_tables', 'guard_rows', 'has_tag',
+            'forget_rows', 'forget_table', 'former_grantees', 'gather_tables', 'granted_tables', 'guard_rows', 'has_tag',
             'index_names_correction', 'is_new_table', 'is_our_publication', 'is_own_statement', 'is_own_write', 'is_recent',
             'is_replaying', 'is_selected', 'is_temporary', 'keep_unseen_writable', 'keep_writable', 'key_names_correction',
             'leaves', 'like_correction', 'lock_for_removal', 'locked_publications', 'lost_keys_correction',

@@ -150,6 +150,24 @@ BEGIN
 END
 $function$;
 
+-- Moves the tables before a user's statement on their publication. The node locks the publication for a moment while it tries
+-- the same, so this first waits for that lock, as the statement itself would.
+CREATE OR REPLACE FUNCTION pgcapture.gather_tables(publication oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    budget constant interval := '2 s';
+    deadline constant timestamptz :=
+        clock_timestamp() + least(budget, nullif(current_setting('lock_timeout')::interval, '0'::interval));
+BEGIN
+    WHILE EXISTS (SELECT FROM pg_publication_rel WHERE prpubid IN (SELECT pgcapture.spares(publication)))
+        AND publication = ANY (pgcapture.locked_publications()) AND clock_timestamp() < deadline
+    LOOP
+        PERFORM pg_sleep(0.01::float8);
+    END LOOP;
+    PERFORM pgcapture.move_tables(publication, budget);
+END
+$function$;
+
 -- For the node: empties the spares of a publication. Returns whether they are empty.
 CREATE OR REPLACE FUNCTION pgcapture.empty_spares(publication_name text)
 RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET lock_timeout = '1s' AS $function$

@@ -577,7 +577,7 @@ BEGIN
         AND NOT (pubinsert AND pubupdate AND pubdelete AND pubtruncate)
         AND position(lower(pubname) IN lower(concat(stack, current_query()))) > 0;
         -- The statement expects every captured table in the publication itself.
-        PERFORM pgcapture.move_tables(oid, '2 s'::interval) FROM pg_publication
+        PERFORM pgcapture.gather_tables(oid) FROM pg_publication
         WHERE oid IN (SELECT publication FROM pgcapture.ddl_patterns)
         AND position(lower(pubname) IN lower(concat(stack, current_query()))) > 0
         AND pg_has_role(current_setting('pgcapture.caller_role')::name, pubowner, 'USAGE');

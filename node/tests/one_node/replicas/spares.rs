@@ -131,10 +131,17 @@ async fn a_table_in_a_spare_is_copied_dumped_and_verified_once_on_each_major() -
     // A statement on the publication finds every table there, although the node has not moved them.
     node.run("source pause shop").await?;
     lock.sql("COMMIT").await?;
-    server
-        .sql("ALTER PUBLICATION pgcapture_shop DROP TABLE plain")
-        .await?;
-    Ok(())
+    // That also holds if the publication is locked at first, as it is while the node tries to move them.
+    let holder = begin(server, &seeded("last")).await?;
+    let user = server.session("postgres").await?;
+    let release = async {
+        let waiting = "SELECT count(*) FROM pg_stat_activity \
+                       WHERE query LIKE 'ALTER PUBLICATION%' AND wait_event_type IN ('Lock', 'Timeout')";
+        server.until(waiting, "1").await?;
+        holder.sql("COMMIT").await
+    };
+    let statement = user.sql("ALTER PUBLICATION pgcapture_shop DROP TABLE plain");
+    tokio::try_join!(statement, release).map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
