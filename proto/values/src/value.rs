@@ -1,6 +1,9 @@
 //! A typed value that borrows from PostgreSQL's binary format.
 
-use pgcapture_proto::pgcapture::{Field, field};
+use pgcapture_proto::{
+    admin::v1::TypeLayout,
+    pgcapture::{Field, field},
+};
 
 use crate::{
     array::{Array, Item},
@@ -58,8 +61,10 @@ impl<'a> Value<'a> {
     #[must_use]
     pub fn decode(types: &Types, oid: u32, bytes: &'a [u8]) -> Self {
         let oid = types.base(oid);
-        // Composites, enums and ranges are never arrays, even if their bytes look like one.
-        if types.layout(oid).is_some_and(|layout| layout.kind != "b") {
+        // Composites, enums, ranges and types such as `hstore` are never arrays, even if their bytes look like one.
+        let may_be_array =
+            |it: &TypeLayout| it.kind == "b" && matches!(it.send.as_str(), "" | "array_send");
+        if !types.layout(oid).is_none_or(may_be_array) {
             return Self::Other { oid, bytes };
         }
         Self::typed(oid, bytes).unwrap_or(Self::Other { oid, bytes })

@@ -189,3 +189,25 @@ proptest! {
         prop_assert!(count_escapes(text.as_bytes()) <= size.escapes, "{text}");
     }
 }
+
+#[test]
+fn an_hstore_whose_bytes_look_like_an_array_is_not_one() {
+    let word = i32::to_be_bytes;
+    let bytes = [
+        word(2),
+        word(4),
+        *b"name",
+        word(0),
+        word(4),
+        *b"type",
+        word(-1),
+    ]
+    .concat();
+    let (types, mut out) = (types(), String::new());
+    crate::text::write(
+        &types,
+        crate::Value::decode(&types, HSTORE, &bytes),
+        &mut out,
+    );
+    assert_eq!(out, r#""name"=>"", "type"=>NULL"#);
+}
