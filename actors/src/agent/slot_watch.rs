@@ -62,7 +62,7 @@ pub(super) struct SlotWatch {
     /// The reader's role in synchronous replication.
     pub(super) sync: watch::Sender<SyncRole>,
     pub(super) config: Config,
-    /// Sends the table fingerprint to the table comparison task after every probe.
+    /// Sends the table fingerprint to the table comparison task after every probe, or `None` if the probe has failed.
     pub(super) tables: watch::Sender<Option<Arc<str>>>,
     /// The server probe, shared with other agents.
     pub(super) server_probe: Arc<ServerProbe>,
@@ -92,7 +92,7 @@ enum ProbeOutcome {
 }
 
 impl SlotWatch {
-    /// Polls until reading must end. A failed probe is ignored, because the replication stream has
+    /// Polls until reading must end. A failed probe does not end it, because the replication stream has
     /// its own timeouts.
     pub(super) async fn run(mut self) -> WatchOutcome {
         let started = Instant::now();
@@ -116,6 +116,7 @@ impl SlotWatch {
     async fn probe(&mut self, budget: Option<&mut WalBudget>, started: Instant) -> ProbeOutcome {
         let spec = Arc::clone(&self.parts.spec);
         let Some(found) = self.server_probe.probe(&self.config, started).await else {
+            self.tables.send_replace(None);
             // The password may have changed.
             if let Ok(config) = self.parts.host.connection().await {
                 self.config = config.with_application_name(self.config.application_name());

@@ -54,6 +54,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// reflect a dropped replica identity index.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 
+/// How long comparisons may keep failing before the source warns. It covers a restart of PostgreSQL.
+const FAILURE_GRACE: Duration = Duration::from_secs(15);
+
 /// Maximum tables added per transaction, because the server locks each of them.
 const ADDED_MAX: usize = 100;
 
@@ -75,6 +78,8 @@ pub(super) struct TablePoller {
     /// The time from `began` until the next comparison may begin.
     pause: Duration,
     duty_cycle: DutyCycle,
+    /// When the first of the latest consecutive failures ended.
+    failing_since: Option<Instant>,
 }
 
 impl TablePoller {
@@ -87,6 +92,7 @@ impl TablePoller {
             began: Instant::now(),
             pause: Duration::ZERO,
             duty_cycle: DutyCycle::new(COMPARE_DUTY_DIVISOR, PAUSE_MAX),
+            failing_since: None,
         }
     }
 
@@ -94,8 +100,12 @@ impl TablePoller {
     pub(super) async fn run(mut self, mut marks: watch::Receiver<Option<Arc<str>>>) {
         while marks.changed().await.is_ok() {
             let mark = marks.borrow_and_update().clone();
-            if let (Some(mark), Some(wanted)) = (mark, self.parts.host.capture_spec()) {
-                self.poll(mark, wanted).await;
+            // Without a fingerprint, the probe has failed. If that lasts, a comparison finds the cause for the warning.
+            if mark.is_none() && !self.has_failed_long() {
+                continue;
+            }
+            if let Some(wanted) = self.parts.host.capture_spec() {
+                self.poll(mark.unwrap_or_default(), wanted).await;
             }
         }
         // The slot watch has ended and reports the reason itself.
@@ -105,27 +115,53 @@ impl TablePoller {
     async fn poll(&mut self, fingerprint: Arc<str>, wanted: CaptureSpec) {
         let current = (fingerprint, wanted);
         let age = self.began.elapsed();
-        if (self.compared.as_ref() == Some(&current) && age <= RECHECK_INTERVAL) || age < self.pause
-        {
+        let is_unchanged = self.compared.as_ref() == Some(&current) && self.failing_since.is_none();
+        if (is_unchanged && age <= RECHECK_INTERVAL) || age < self.pause {
             return;
         }
-        let source = self.parts.spec.source.as_str();
         let turn = self.server_probe.turn(self.compared.is_some()).await;
         let started = Instant::now();
         let compared = timeout(COMPARE_TIMEOUT, self.compare(&current.1)).await;
         drop(turn);
-        match compared {
-            Ok(Ok(is_done)) => self.compared = is_done.then_some(current),
-            Ok(Err(error)) => debug!(source, %error, "table comparison failed"),
-            Err(_) => debug!(
-                source,
-                "table comparison timed out after {COMPARE_TIMEOUT:?}"
-            ),
-        }
+        let warning = match compared {
+            Ok(Ok(is_done)) => {
+                (self.compared, self.failing_since) = (is_done.then_some(current), None);
+                None
+            }
+            Ok(Err(error)) => self.note_failure(&error.to_string()),
+            Err(_) => self.note_failure(&format!("no result within {COMPARE_TIMEOUT:?}")),
+        };
+        warnings::update(
+            &self.parts,
+            &[codes::TABLES_UNCHECKED.code],
+            Vec::from_iter(warning),
+        );
         self.pause = self
             .duty_cycle
             .record(started - self.began, started.elapsed());
         self.began = started;
+    }
+
+    /// Records a failure, and returns whether failures have lasted for [`FAILURE_GRACE`].
+    fn has_failed_long(&mut self) -> bool {
+        self.failing_since
+            .get_or_insert_with(Instant::now)
+            .elapsed()
+            >= FAILURE_GRACE
+    }
+
+    /// Returns a warning once comparisons have been failing for [`FAILURE_GRACE`].
+    fn note_failure(&mut self, cause: &str) -> Option<Diagnostic> {
+        debug!(
+            source = self.parts.spec.source,
+            cause, "table comparison failed"
+        );
+        let problem = &codes::TABLES_UNCHECKED;
+        self.has_failed_long().then(|| Diagnostic {
+            code: problem.code,
+            text: format!("{}: {cause}", problem.title),
+            next: problem.next.to_owned(),
+        })
     }
 
     /// Runs one comparison. Returns `false` if work remains for a later one.
@@ -218,16 +254,20 @@ impl TablePoller {
             coverage: &coverage,
             is_ours: wanted.owns_publication,
         });
+        let mut stale = outcome.relabelled.clone();
         // Event triggers report a table in the statement that publishes it.
-        if !outcome.joined.is_empty() && ddl.recorder != DdlRecorder::Triggers {
-            self.report_joined(connection, &outcome.joined).await?;
+        if ddl.captured_by() != DdlRecorder::Triggers {
+            stale.extend_from_slice(&outcome.joined);
+        }
+        if !stale.is_empty() {
+            self.report_stale(connection, &stale).await?;
         }
         self.table_watch().mark_reported();
         Ok(Some((coverage, outcome)))
     }
 
     /// Reports in the stream that it lacks the earlier rows of `tables`. After an error, the next comparison reports them again.
-    async fn report_joined(
+    async fn report_stale(
         &self,
         connection: &mut Connection,
         tables: &[TableName],
@@ -352,7 +392,11 @@ impl TablePoller {
         };
         let mismatched = catalog::mismatched_identities(connection).await?;
         let publication = &self.parts.spec.publication;
-        let found = table_warnings::all(publication, coverage, outcome, &detaches, &mismatched);
+        let mut found = table_warnings::all(publication, coverage, outcome, &detaches, &mismatched);
+        found.extend(table_warnings::generated_keys(
+            coverage,
+            &catalog::generated_keys(connection).await?,
+        ));
         warnings::update(&self.parts, &table_warnings::CODES, found);
         let (parts, has_ddl) = (&self.parts, ddl.captured_by() != DdlRecorder::Disabled);
         parts

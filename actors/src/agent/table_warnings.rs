@@ -15,7 +15,8 @@ use super::status::Diagnostic;
 const NAMED_MAX: usize = 5;
 
 /// The codes of the warnings in this module.
-pub(super) const CODES: [&str; 6] = [
+pub(super) const CODES: [&str; 7] = [
+    codes::GENERATED_KEY.code,
     codes::PARTITION_IDENTITY.code,
     codes::IDENTITY_MISSING.code,
     codes::TABLES_MISSING.code,
@@ -151,6 +152,20 @@ fn partition_identities(
              their table's key: {names}"
         ),
         next,
+    })
+}
+
+/// Returns the warning for those of `tables` that are captured. Their keys have a generated column.
+pub(super) fn generated_keys(coverage: &Coverage, tables: &[TableName]) -> Option<Diagnostic> {
+    let captured = coverage.captured.iter().map(|it| &it.table);
+    let names = captured
+        .filter(|it| tables.contains(it))
+        .map(ToString::to_string);
+    let problem = &codes::GENERATED_KEY;
+    Some(Diagnostic {
+        code: problem.code,
+        text: format!("{}: {}", problem.title, abbreviated_list(names)?),
+        next: problem.next.to_owned(),
     })
 }
 

@@ -131,6 +131,54 @@ async fn a_table_dropped_from_the_publication_is_reported_until_it_is_fixed() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_source_warns_of_tables_whose_changes_have_no_whole_key() -> Result<()> {
+    let harness = Harness::start(PROGRAM).await?;
+    let (server, node) = (&harness.server, &harness.node);
+    let setup = "CREATE TABLE p (id int) PARTITION BY LIST (id); CREATE TABLE leaf PARTITION OF p (PRIMARY KEY (id)) DEFAULT; \
+         CREATE TABLE g (tenant int, n int NOT NULL, k int GENERATED ALWAYS AS (n) STORED, PRIMARY KEY (tenant, k)); \
+         CREATE PUBLICATION theirs FOR TABLE p, g WITH (publish_via_partition_root)";
+    server.sql(setup).await?;
+    node.run("source set shop --publication theirs").await?;
+    let is_warned = |it: &SourceStatus| {
+        let names = |code, name| warning(it, code).is_some_and(|it| it.text.ends_with(name));
+        names("PGC-S88", "leaf") && names("PGC-S91", "public.g") == (server.major() < 18)
+    };
+    node.until_source(SOURCE, "both warnings", is_warned)
+        .await?;
+    let fix = "ALTER TABLE leaf REPLICA IDENTITY FULL; CREATE UNIQUE INDEX plain ON g (tenant, n); \
+         ALTER TABLE g REPLICA IDENTITY USING INDEX plain";
+    server.sql(fix).await?;
+    let is_fixed = |it: &SourceStatus| warning(it, "PGC-S88").or(warning(it, "PGC-S91")).is_none();
+    node.until_source(SOURCE, "neither warning", is_fixed)
+        .await
+        .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_source_warns_while_it_cannot_check_its_tables() -> Result<()> {
+    let harness = Harness::start(PROGRAM).await?;
+    let (server, node) = (&harness.server, &harness.node);
+    node.run("source ddl remove shop").await?;
+    harness.caught_up().await?;
+    let (owner, admin) = (
+        server.session("postgres").await?,
+        server.session("template1").await?,
+    );
+    let allow = "ALTER DATABASE postgres ALLOW_CONNECTIONS";
+    admin.sql(&format!("{allow} false")).await?;
+    owner.sql("CREATE TABLE late (id int PRIMARY KEY)").await?;
+    let names_cause = |it: &SourceStatus| {
+        warning(it, "PGC-S89").is_some_and(|it| it.text.contains("accepting connections"))
+    };
+    node.until_source(SOURCE, "PGC-S89", names_cause).await?;
+    admin.sql(&format!("{allow} true")).await?;
+    server.until(&published(&["late"]), "1").await?;
+    node.until_source(SOURCE, "no warning", |it| it.warnings.is_empty())
+        .await
+        .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn commits_do_not_wait_for_pgcapture_while_a_standby_is_connected() -> Result<()> {
     let harness = Harness::start(PROGRAM).await?;
     let budget = "source add shop --url $URL --wal-budget 64MiB";

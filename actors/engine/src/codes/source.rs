@@ -71,6 +71,8 @@ pub const ALL: &[&ErrorCode] = &[
     &BACKUP_DENIED,
     &DDL_ALTERED,
     &PARTITION_IDENTITY,
+    &TABLES_UNCHECKED,
+    &GENERATED_KEY,
     &DDL_OUTDATED,
     &OPTION_UNSUPPORTED,
     &TABLES_DROPPED,
@@ -678,7 +680,16 @@ pub const PARTITIONS_RENAMED: ErrorCode = ErrorCode {
            name of the partitioned table. When it is off, they carry the name of their partition. \
            Consumers that filter on the previous name receive none of these rows.",
     next: "Run the statement shown in the warning, or update the consumers. Then dump the partitioned tables to each consumer \
-           that has missed rows, and resync them in each sink.",
+           that has missed rows. Sinks resync them automatically.",
+};
+
+pub const TABLES_UNCHECKED: ErrorCode = ErrorCode {
+    code: "PGC-S89",
+    title: "the source's tables cannot be checked",
+    text: "The node opens a session to check the tables and the slot, and that has failed for 15 seconds. \
+           Changes of published tables are still captured. However, the node publishes no new table, and reports \
+           no uncaptured table, truncated partition or growth of retained WAL.",
+    next: "Remove the cause that the message names, such as a connection limit or a long lock. The node retries automatically.",
 };
 
 pub const DETACH_UNFINISHED: ErrorCode = ErrorCode {
@@ -771,4 +782,13 @@ pub const PGLOGICAL_LATE: ErrorCode = ErrorCode {
     next: "Send the table's rows: `pgcapture dump start NAME --table SCHEMA.TABLE`, and \
            `pgcapture sink resync NAME` for each sink. Create partitions before \
            they get rows. `pgcapture source pause NAME` and `pgcapture source resume NAME` clear the warning.",
+};
+
+pub const GENERATED_KEY: ErrorCode = ErrorCode {
+    code: "PGC-S91",
+    title: "changes lack a generated column of their table's key",
+    text: "Before version 18, PostgreSQL sends no generated columns. Consumers and sinks can therefore take different \
+           rows for the same one, and a logical replica can halt at an UPDATE or a DELETE.",
+    next: "Make a unique index on ordinary columns the table's replica identity, or exclude the table. If all columns \
+           of the key are generated, REPLICA IDENTITY FULL is enough. Then resync the table in each sink.",
 };

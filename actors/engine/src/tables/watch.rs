@@ -36,6 +36,8 @@ pub struct TableWatch {
     refused: BTreeSet<u32>,
     /// [`Outcome::joined`], until the stream has reported these tables.
     joined: BTreeSet<TableName>,
+    /// [`Outcome::relabelled`], likewise.
+    relabelled: BTreeSet<TableName>,
 }
 
 #[derive(Clone, Debug)]
@@ -54,6 +56,7 @@ struct PreviousPoll {
     /// The changes that the publication omitted.
     partial: Partial,
     /// The value of `publish_via_partition_root` at the first poll.
+    first_via_root: bool,
     via_root: bool,
 }
 
@@ -82,6 +85,8 @@ pub struct Outcome {
     pub add: Vec<TableName>,
     /// Tables that a user has published, or of which the publication now sends more operations, rows or columns. The stream lacks their earlier changes.
     pub joined: Vec<TableName>,
+    /// Partitioned tables or partitions whose earlier changes have another name, because `publish_via_partition_root` was changed.
+    pub relabelled: Vec<TableName>,
     /// Selected tables whose changes are not captured.
     pub missing: Vec<Missing>,
     /// Tables that the event triggers have removed from the publication for `SET UNLOGGED`.
@@ -142,8 +147,9 @@ impl TableWatch {
         let unpublished = self.note_joined(found, &missing, &add);
         let partial = Partial::of(found);
         self.note_widened(&partial, &captured);
-        let via_root = self.previous.as_ref().map(|known| known.via_root);
-        let via_root = via_root.unwrap_or(found.publication.via_root);
+        self.note_relabelled(found, &captured);
+        let first_via_root = self.previous.as_ref().map(|known| known.first_via_root);
+        let first_via_root = first_via_root.unwrap_or(found.publication.via_root);
         let intended = match self.previous.take() {
             _ if found.is_ours => Partial::default(),
             Some(known) => known.intended,
@@ -157,11 +163,13 @@ impl TableWatch {
             removed,
             intended,
             partial: partial.clone(),
-            via_root,
+            first_via_root,
+            via_root: found.publication.via_root,
         });
         Outcome {
             add,
             joined: self.joined.iter().cloned().collect(),
+            relabelled: self.relabelled.iter().cloned().collect(),
             missing,
             made_unlogged: made_unlogged(found),
             partial: if is_meant {
@@ -169,13 +177,44 @@ impl TableWatch {
             } else {
                 partial
             },
-            restore_via_root: restore_via_root(found, via_root),
+            restore_via_root: restore_via_root(found, first_via_root),
         }
     }
 
-    /// Records that the stream has reported the latest [`Outcome::joined`].
+    /// Records that the stream has reported the latest [`Outcome::joined`] and [`Outcome::relabelled`].
     pub fn mark_reported(&mut self) {
         self.joined.clear();
+        self.relabelled.clear();
+    }
+
+    fn note_relabelled(
+        &mut self,
+        found: &PublicationSnapshot<'_>,
+        captured: &BTreeMap<u32, TableName>,
+    ) {
+        let via_root = found.publication.via_root;
+        if self
+            .previous
+            .as_ref()
+            .is_none_or(|it| it.via_root == via_root)
+        {
+            return;
+        }
+        let tables: BTreeMap<_, _> = found.tables.iter().map(|it| (it.oid, it)).collect();
+        let is_affected = |table: &&Table| {
+            let mut ancestry = successors(Some(*table), |it| tables.get(&it.parent?).copied());
+            match (via_root, table.kind == TableKind::Partitioned) {
+                (true, is_partitioned) => {
+                    (is_partitioned || table.parent.is_some()) && captured.contains_key(&table.oid)
+                }
+                (false, true) => false,
+                (false, false) => {
+                    table.parent.is_some() && ancestry.any(|it| captured.contains_key(&it.oid))
+                }
+            }
+        };
+        let affected = found.tables.iter().filter(is_affected);
+        self.relabelled = affected.map(|it| it.name.clone()).collect();
     }
 
     /// Finds the tables that a user has published since the previous poll. Returns the new [`PreviousPoll::unpublished`].

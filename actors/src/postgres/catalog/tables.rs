@@ -283,7 +283,7 @@ pub async fn unfinished_detaches(
     rows.iter().map(names).collect()
 }
 
-/// Returns each partition whose replica identity is an index on other columns than an ancestor's key, as a
+/// Returns each partition whose replica identity is an index on other columns than an ancestor's key, if any, as a
 /// quoted SQL name with that ancestor.
 pub async fn mismatched_identities(
     connection: &mut Connection,
@@ -300,7 +300,8 @@ pub async fn mismatched_identities(
          FROM pg_class leaf, pg_partition_ancestors(leaf.oid) JOIN pg_class ancestor ON ancestor.oid = relid \
          JOIN pg_namespace n ON n.oid = ancestor.relnamespace \
          WHERE leaf.relispartition AND leaf.relkind = 'r' AND leaf.relreplident IN ('d', 'i') \
-         AND CASE WHEN 'i' IN (leaf.relreplident, ancestor.relreplident) THEN {} <> {} END ORDER BY 1",
+         AND CASE WHEN 'i' IN (leaf.relreplident, ancestor.relreplident) OR {1} IS NULL \
+         THEN {0} <> coalesce({1}, '{{}}') END ORDER BY 1",
         key("leaf"),
         key("ancestor")
     );
@@ -313,6 +314,28 @@ pub async fn mismatched_identities(
         .await?
         .iter()
         .map(names)
+        .collect()
+}
+
+/// Returns the tables whose changes carry an incomplete key, because it has a generated column. PostgreSQL 18 either sends that
+/// column, or rejects the change. A table with `REPLICA IDENTITY FULL` and only generated key columns counts as keyless.
+pub async fn generated_keys(connection: &mut Connection) -> Result<Vec<TableName>, PgError> {
+    if connection.server_version() >= 180_000 {
+        return Ok(Vec::new());
+    }
+    let sql = format!(
+        "SELECT nspname AS schemaname, relname AS tablename FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace, \
+         LATERAL (SELECT bool_or(attgenerated <> '') AS has_any, bool_and(attgenerated <> '') AS has_only \
+          FROM pg_attribute a WHERE attrelid = c.oid AND attnum > 0 AND {}) key \
+         WHERE c.oid IN (SELECT adrelid FROM pg_attrdef JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) WHERE attgenerated <> '') \
+         AND has_any AND NOT (relreplident = 'f' AND has_only) ORDER BY 1, 2",
+        is_key("c.relreplident")
+    );
+    connection
+        .query(&sql, &[])
+        .await?
+        .iter()
+        .map(published_name)
         .collect()
 }
 

@@ -288,3 +288,20 @@ fn a_removed_filter_and_a_restored_operation_are_listed_like_a_published_table()
     fixture.publication.deletes = true;
     assert_eq!(fixture.poll().joined, names(&["a", "b"]));
 }
+
+#[test]
+fn each_change_of_publish_via_partition_root_lists_the_names_that_changes_now_carry() {
+    let mut fixture = Fixture::new(&[(1, "parent"), (3, "plain")]);
+    fixture.table(1).kind = TableKind::Partitioned;
+    fixture.make(2, "leaf");
+    fixture.table(2).parent = Some(1);
+    assert!(fixture.poll().relabelled.is_empty());
+    for (via_root, name) in [(false, "leaf"), (true, "parent")] {
+        fixture.publication.via_root = via_root;
+        for _ in 0..2 {
+            assert_eq!(fixture.poll().relabelled, names(&[name]));
+        }
+        fixture.watch.mark_reported();
+        assert!(fixture.poll().relabelled.is_empty());
+    }
+}
