@@ -129,7 +129,7 @@ impl Verifier<'_> {
                 bytes_done += table.bytes;
                 let outcome = pair.compare(table).await?;
                 match outcome.is_altered && pass < PASSES_MAX {
-                    true => altered.push(outcome.table),
+                    true => altered.push(outcome),
                     false => outcomes.push(outcome),
                 }
             }
@@ -137,7 +137,15 @@ impl Verifier<'_> {
                 break;
             }
             drop(pair);
-            (pair, tables) = self.retake_snapshots(&altered).await?;
+            let wanted = Vec::from_iter(altered.iter().map(|it| it.table.clone()));
+            (pair, tables) = self.retake_snapshots(&wanted).await?;
+            // A table that has left the publication keeps its inconclusive outcome, unless it was dropped.
+            for outcome in altered {
+                let is_published = tables.iter().any(|it| it.is_same_table(&outcome.table));
+                if !is_published && pair.has_table(&outcome.table).await? {
+                    outcomes.push(outcome);
+                }
+            }
         }
         Ok((outcomes, pair))
     }

@@ -95,22 +95,6 @@ impl Writer<'_> {
         self.record(conflict).await
     }
 
-    /// Returns whether the change's table is waiting to be copied again. Conflicts on such a table
-    /// are expected.
-    async fn is_stale(&mut self, change: &Change<'_>) -> Result<bool, Abort> {
-        if self.options.upstream.is_none() {
-            return Ok(false);
-        }
-        self.flush_and_wait().await?;
-        let table = TableName {
-            schema: change.schema.to_owned(),
-            table: change.table.to_owned(),
-        };
-        let is_stale = self.session.confirm_stale(&table).await?;
-        self.has_stale |= is_stale;
-        Ok(is_stale)
-    }
-
     /// Like [`Self::try_one`], but ignores `NOT VALID` domain constraints. The source checks only
     /// the values that a statement sets, while the applier sends the whole row.
     async fn try_with_lax_domains(
@@ -166,6 +150,7 @@ impl Writer<'_> {
                 let is_taken = matches!(error.sqlstate.as_str(), "23505" | "23P01");
                 let what = redacted(&error);
                 self.roll_back_to_savepoint();
+                Box::pin(self.extend_stale(change, &error)).await?;
                 if is_taken {
                     Box::pin(self.suspect_truncate(change, &error)).await?;
                     return Ok(Some(ConflictKind::RowExists { what }));

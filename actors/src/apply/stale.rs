@@ -26,7 +26,7 @@ use crate::postgres::{
     ServerError,
     apply::Refill,
     catalog::{may_share_source, published_ancestor},
-    ddl::{may_have_truncated, notices_since, unwatched_membership},
+    ddl::{may_have_truncated, notice_period, unwatched_membership},
 };
 
 /// Maximum number of publication memberships to remember. Forgetting a membership costs at most one
@@ -39,6 +39,15 @@ fn may_lack_default(table: &Table, change: &Change<'_>) -> bool {
     let values = change.old.iter().filter(|field| field.value != Value::Null);
     let columns = table.columns.iter().filter(|column| !column.is_generated);
     table.is_partitioned && table.has_full_identity && values.count() < columns.count()
+}
+
+/// Returns the table that an error names, unless it is the change's own table.
+fn rejecting_partition(change: &Change<'_>, error: &ServerError) -> Option<TableName> {
+    let is_own = (error.schema.as_str(), error.table.as_str()) == (change.schema, change.table);
+    (!is_own && !error.table.is_empty()).then(|| TableName {
+        schema: error.schema.clone(),
+        table: error.table.clone(),
+    })
 }
 
 impl Writer<'_> {
@@ -55,6 +64,22 @@ impl Writer<'_> {
         Ok(self.session.mark_stale(table, true).await?)
     }
 
+    /// Returns whether the change's table is waiting to be copied again. Conflicts on such a table
+    /// are expected.
+    pub(super) async fn is_stale(&mut self, change: &Change<'_>) -> Result<bool, Abort> {
+        if self.options.upstream.is_none() {
+            return Ok(false);
+        }
+        self.flush_and_wait().await?;
+        let table = TableName {
+            schema: change.schema.to_owned(),
+            table: change.table.to_owned(),
+        };
+        let is_stale = self.session.confirm_stale(&table).await?;
+        self.has_stale |= is_stale;
+        Ok(is_stale)
+    }
+
     /// Handles a duplicate key in a partition: marks the partition as stale if the source may have
     /// truncated it. The source detects such a truncation only after a few seconds, and the
     /// application may have reused the key by then.
@@ -63,14 +88,10 @@ impl Writer<'_> {
         change: &Change<'_>,
         error: &ServerError,
     ) -> Result<(), Abort> {
-        let is_partition =
-            (error.schema.as_str(), error.table.as_str()) != (change.schema, change.table);
-        let Some(upstream) = self.options.upstream.as_ref().filter(|_| is_partition) else {
+        let (Some(upstream), Some(partition)) =
+            (&self.options.upstream, rejecting_partition(change, error))
+        else {
             return Ok(());
-        };
-        let partition = TableName {
-            schema: error.schema.clone(),
-            table: error.table.clone(),
         };
         self.flush_and_wait().await?;
         if self.session.confirm_stale(&partition).await? {
@@ -79,6 +100,22 @@ impl Writer<'_> {
         let mut source = upstream.connect().await?;
         let since = self.position.commit_time;
         if may_have_truncated(&mut source, &upstream.publication(), since).await? {
+            self.mark_stale(&partition).await?;
+        }
+        Ok(())
+    }
+
+    /// Handles a row that a partition rejects. The change names only the partitioned table, so the conflict is ignored if
+    /// any of its partitions is stale. The rejecting partition must then be copied too.
+    pub(super) async fn extend_stale(
+        &mut self,
+        change: &Change<'_>,
+        error: &ServerError,
+    ) -> Result<(), Abort> {
+        let Some(partition) = rejecting_partition(change, error) else {
+            return Ok(());
+        };
+        if self.is_stale(change).await? && self.session.is_in_partition_tree(&partition).await? {
             self.mark_stale(&partition).await?;
         }
         Ok(())
@@ -183,15 +220,23 @@ impl Writer<'_> {
         }
         let mut membership = None;
         if let Some(upstream) = &self.options.upstream
-            && self.notices_since.is_none()
+            // The triggers may have been removed since the previous query.
+            && self.notices.as_ref().is_none_or(|it| *it.end() < at.lsn)
         {
+            let incarnation = upstream.incarnation();
             let mut source = upstream.connect().await?;
-            let since = notices_since(&mut source, &upstream.publication()).await?;
-            self.notices_since = since.map(|since| upstream.position(since));
+            let period = notice_period(&mut source, &upstream.publication()).await?;
+            // After a switchover, the previous database's LSNs would be taken for positions in the new one.
+            let period = period.filter(|_| upstream.incarnation() == incarnation);
+            self.notices =
+                period.map(|it| upstream.position(*it.start())..=upstream.position(*it.end()));
             membership =
                 unwatched_membership(&mut source, &upstream.publication(), &stale.name).await?;
         }
-        if self.notices_since.is_some_and(|since| since <= at.lsn)
+        if self
+            .notices
+            .as_ref()
+            .is_some_and(|it| *it.start() <= at.lsn)
             || !self.is_selected(&stale.name).await?
         {
             return Ok(());

@@ -2,6 +2,7 @@
 
 use std::{
     collections::HashSet,
+    ops::RangeInclusive,
     time::{Duration, Instant},
 };
 
@@ -79,9 +80,9 @@ pub(super) struct Writer<'a> {
     pub(super) skips: Vec<Checkpoint>,
     /// `None` if the replica has the source's roles, or if its role cannot use stand-ins.
     pub(super) stand_ins: Option<StandIns<'a>>,
-    /// From this position on, the source's event triggers write notices and stale-table logical
-    /// messages are ignored.
-    pub(super) notices_since: Option<Lsn>,
+    /// The positions at which the source's event triggers are known to have written notices. Stale-table logical
+    /// messages are ignored there.
+    pub(super) notices: Option<RangeInclusive<Lsn>>,
     /// Publication memberships for which a logical message has already triggered a copy.
     pub(super) memberships: HashSet<String>,
     pub(super) owner_notices: OwnerNotices,
@@ -120,7 +121,7 @@ impl<'a> Writer<'a> {
             conflicts: Default::default(),
             has_stale: false,
             skips: Vec::new(),
-            notices_since: None,
+            notices: None,
             source_version: None,
             memberships: HashSet::new(),
             owner_notices: OwnerNotices::default(),

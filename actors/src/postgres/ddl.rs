@@ -5,7 +5,7 @@
 //! node is up. This module installs, updates, removes and detects it. A database with the
 //! `pgcapture` extension records its DDL through the extension and is left unchanged.
 
-use std::sync::LazyLock;
+use std::{ops::RangeInclusive, sync::LazyLock};
 
 use pgcapture_engine::{
     apply::effects::STALE_PREFIX,
@@ -59,6 +59,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
         include_str!("ddl/spares.sql"),
         include_str!("ddl/waits.sql"),
         include_str!("ddl/losses.sql"),
+        include_str!("ddl/partitions.sql"),
         include_str!("ddl/tables.sql"),
         include_str!("ddl/access.sql"),
         include_str!("ddl/triggers.sql"),
@@ -78,7 +79,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 18;
+const VERSION: u32 = 19;
 
 /// The script that removes DDL capture, in one transaction.
 pub const REMOVE: &str = include_str!("ddl/remove.sql");
@@ -457,18 +458,20 @@ pub async fn hand_over_ddl_capture(
     to.batch_execute(&sql).await
 }
 
-/// Returns the server LSN since which the event triggers have written notices for replicas, or
+/// Returns the server LSNs, up to the current one, at which the event triggers have written notices for replicas, or
 /// `None` if they write none.
-pub async fn notices_since(
+pub async fn notice_period(
     connection: &mut Connection,
     publication: &str,
-) -> Result<Option<Lsn>, PgError> {
+) -> Result<Option<RangeInclusive<Lsn>>, PgError> {
+    let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END";
+    let now: Lsn = connection.query_value(sql, &[]).await?;
     if !ddl_capture(connection, publication).await?.is_current() {
         return Ok(None);
     }
     let sql = "SELECT obj_description('pgcapture.write_notice'::regproc, 'pg_proc')";
     let comment: Option<String> = connection.query_value(sql, &[]).await?;
-    Ok(comment.and_then(|comment| comment.parse().ok()))
+    Ok(comment.and_then(|since| Some(since.parse().ok()?..=now)))
 }
 
 /// Returns a statement that emits a message for each table, saying that the change stream lacks its earlier
@@ -492,17 +495,17 @@ pub fn report_stale_sql(tables: &[TableName], publication: &str) -> String {
 }
 
 /// Returns a token for a table's current membership in a publication. The token changes if the
-/// table is removed and added again. Returns `None` if the database has pgcapture's event triggers,
+/// table is removed and added again, or the publication's options change. Returns `None` if pgcapture's event triggers capture its DDL,
 /// or if the table is not a member.
 pub async fn unwatched_membership(
     connection: &mut Connection,
     publication: &str,
     table: &TableName,
 ) -> Result<Option<String>, PgError> {
-    if ddl_capture(connection, publication).await?.recorder == DdlRecorder::Triggers {
+    if ddl_capture(connection, publication).await?.captured_by() == DdlRecorder::Triggers {
         return Ok(None);
     }
-    let sql = "SELECT c.oid || ' ' || string_agg(r.oid || '/' || r.xmin, ' ' ORDER BY r.oid) FROM pg_class c \
+    let sql = "SELECT c.oid || ' ' || string_agg(concat_ws('/', r.oid, r.xmin, p.xmin), ' ' ORDER BY r.oid) FROM pg_class c \
          JOIN pg_namespace n ON n.oid = relnamespace \
          JOIN pg_publication_rel r ON prrelid = ANY (c.oid || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(c.oid))) \
          JOIN pg_publication p ON p.oid = prpubid \

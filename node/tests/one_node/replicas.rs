@@ -10,6 +10,7 @@ mod migrations;
 mod omitted_rows;
 mod pair;
 mod partial_schema;
+mod partitions;
 mod privileges;
 mod regression;
 mod repair;

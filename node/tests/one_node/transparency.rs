@@ -90,6 +90,8 @@ async fn a_table_stays_writable_without_its_key_on_each_major() -> Result<()> {
         "CREATE PROCEDURE quick() LANGUAGE sql AS 'ALTER TABLE t SET UNLOGGED'",
         "CALL quick(); ALTER TABLE t SET LOGGED",
         "DROP TYPE kind CASCADE; DELETE FROM typed",
+        "CREATE TABLE pair (a int); CREATE TABLE by_pair (k pair PRIMARY KEY, v int)",
+        "DROP TABLE pair CASCADE; DELETE FROM by_pair; DROP TABLE by_pair",
         "DROP INDEX chosen_id; DELETE FROM chosen",
         "ALTER TABLE computed DROP id; UPDATE computed SET v = 1; ALTER TABLE computed ADD PRIMARY KEY (v)",
         "ALTER TABLE parted DROP CONSTRAINT parted_pkey; CREATE TABLE parted_2 PARTITION OF parted DEFAULT; \

@@ -7,8 +7,9 @@ use pgcapture_values::array::RawArray;
 
 use super::guard::Guard;
 
-/// The first OID of user-defined objects. OIDs from here on differ between databases.
-pub const FIRST_USER_OID: u32 = 16_384;
+/// The first OID of a type that is not built in. OIDs from here on differ between databases. Those of the types in
+/// `information_schema` differ only between major versions.
+pub const FIRST_USER_OID: u32 = 10_000;
 
 /// Maximum nesting depth of types. A deeper value is sent unchanged, and the server rejects it.
 const DEPTH_MAX: u32 = 16;

@@ -68,9 +68,10 @@ impl Refill {
 }
 
 /// Selects the heaps that store the rows of the table named `$1`: the table itself or its leaf
-/// partitions.
+/// partitions. Unlogged and foreign partitions are left out, because they are never published.
 const HEAPS: &str = "SELECT oid FROM pg_class WHERE oid = to_regclass($1) AND relkind = 'r' \
-     UNION SELECT relid FROM pg_partition_tree(to_regclass($1)) WHERE isleaf";
+     UNION SELECT relid FROM pg_partition_tree(to_regclass($1)) JOIN pg_class ON oid = relid \
+     WHERE relkind = 'r' AND relpersistence = 'p'";
 
 /// Marks a table as stale, and returns whether it exists. A table that is already due for copying
 /// stays due. A partitioned table is listed beside its partitions, because the source may have more.
@@ -189,23 +190,40 @@ impl Session {
     }
 
     /// Replaces each partitioned table that is due with the partitions that it has on the source. Stops
-    /// at a partition that the replica lacks, and returns its name and the table's.
-    async fn mark_partitions(
-        &mut self,
-        heaps: &[CopyTable],
-    ) -> Result<Option<(TableName, TableName)>, PgError> {
+    /// at a table whose rows cannot be copied heap by heap, and describes the difference.
+    async fn mark_partitions(&mut self, heaps: &[CopyTable]) -> Result<Option<String>, PgError> {
         for row in self.connection.query(DUE, &[]).await? {
             if !row.get::<bool>("is_partitioned")? {
                 continue;
             }
             let (relid, name) = (row.get::<u32>("relid")?, table_name(&row)?);
-            for partition in heaps.iter().filter(|it| it.published_as == name) {
-                if !mark(&mut self.connection, &partition.name, true).await? {
-                    return Ok(Some((partition.name.clone(), name)));
+            let published = heaps
+                .iter()
+                .filter(|it| it.published_as == name || it.name == name);
+            let published = Vec::from_iter(published.map(|it| &it.name));
+            for heap in &published {
+                let kind = "SELECT relkind = 'p' FROM pg_class WHERE oid = to_regclass($1)";
+                let is_partitioned: Vec<bool> = self
+                    .connection
+                    .query_column(kind, &[&sql_name(heap)])
+                    .await?;
+                if is_partitioned == [true] {
+                    return Ok(Some(format!("{heap} is partitioned only on the replica")));
+                } else if !mark(&mut self.connection, heap, true).await? {
+                    return Ok(Some(format!(
+                        "the replica lacks the partition {heap} of {name}"
+                    )));
                 }
             }
-            let sql = "DELETE FROM pgcapture.stale_tables WHERE relid = $1";
-            self.connection.execute(sql, &[&relid]).await?;
+            // A partition that only the replica has is never copied. While it is listed, the table's conflicts are ignored.
+            let sql = format!(
+                "DELETE FROM pgcapture.stale_tables WHERE relid = $2 OR cardinality($3::text[]) > 0 \
+                 AND relid IN (({HEAPS}) EXCEPT SELECT to_regclass(heap) FROM unnest($3::text[]) heap)"
+            );
+            let published = Vec::from_iter(published.into_iter().map(sql_name));
+            self.connection
+                .execute(&sql, &[&sql_name(&name), &relid, &published.as_slice()])
+                .await?;
         }
         Ok(None)
     }
@@ -215,12 +233,13 @@ impl Session {
     /// table's guard.
     pub(crate) async fn refill(&mut self, mut from: Refill) -> Result<(), CopyError> {
         let writing = || CopyError::on_target("copy a table again");
-        let missing = self.mark_partitions(&from.tables).await;
-        if let Some((partition, table)) = missing.map_err(writing())? {
-            return Err(CopyError::Check {
-                error_code: &RECOPY_REJECTED,
-                what: format!("the replica lacks the partition {partition} of {table}"),
-            });
+        if let Some(what) = self
+            .mark_partitions(&from.tables)
+            .await
+            .map_err(writing())?
+        {
+            let error_code = &RECOPY_REJECTED;
+            return Err(CopyError::Check { error_code, what });
         }
         for row in self.connection.query(DUE, &[]).await.map_err(writing())? {
             if row.get("is_view").map_err(writing())? {

@@ -92,6 +92,14 @@ RETURNS oid LANGUAGE sql STABLE AS $function$
         SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = 'pgcapture.ddl_logs'::regclass))
 $function$;
 
+-- Returns a publication that sends our rows, if the caller may read it through a slot; NULL otherwise.
+CREATE OR REPLACE FUNCTION pgcapture.replicated_publication(publication_name text)
+RETURNS oid LANGUAGE sql STABLE AS $function$
+    SELECT oid FROM pg_publication WHERE pubname = publication_name AND (puballtables OR oid = ANY (pgcapture.ddl_publications()))
+    AND EXISTS (SELECT FROM pg_roles
+        WHERE rolname = session_user AND rolreplication OR rolname = 'rds_replication' AND pg_has_role(session_user, oid, 'USAGE'))
+$function$;
+
 -- For the node: says which new tables a publication gets, as an array of [is_excluded, schema_like, table_like].
 -- Writes nothing when nothing differs.
 CREATE OR REPLACE FUNCTION pgcapture.set_patterns(publication_name text, patterns jsonb)
@@ -119,6 +127,7 @@ BEGIN
         DELETE FROM pgcapture.ddl_state WHERE kind IN ('file', 'identity', 'keyless', 'owner', 'unpublished');
         PERFORM pgcapture.remember_owners(true);
         PERFORM pgcapture.remember_grantees();
+        INSERT INTO pgcapture.ddl_state (kind) SELECT 'intact' EXCEPT SELECT kind FROM pgcapture.ddl_state;
         INSERT INTO pgcapture.ddl_state (kind, relation, value) SELECT 'identity', c.oid, value
         FROM jsonb_each_text(identities) JOIN pg_class c ON c.oid = to_regclass(key)
         WHERE pg_has_role(session_user, relowner, 'USAGE');
@@ -131,7 +140,7 @@ $function$;
 CREATE OR REPLACE FUNCTION pgcapture.maintain(publication_name text, has_replicas boolean)
 RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET lock_timeout = '1s' AS $function$
 DECLARE
-    id constant oid := pgcapture.callers_publication(publication_name);
+    id constant oid := coalesce(pgcapture.callers_publication(publication_name), pgcapture.replicated_publication(publication_name));
     members oid[];
     kept record;
 BEGIN
@@ -160,7 +169,8 @@ BEGIN
         WHERE pgcapture.run_own(format('LOCK TABLE ONLY %s IN SHARE UPDATE EXCLUSIVE MODE NOWAIT; LOCK TABLE ONLY %1$s',
             kept.oid::regclass), false);
     END LOOP;
-    members := ARRAY(SELECT prrelid FROM pg_publication_rel WHERE prpubid = id);
+    PERFORM pgcapture.recover_files();
+    members := pgcapture.published_parents(id);
     PERFORM pgcapture.check_files(members, has_replicas);
     PERFORM pgcapture.note_files(members);
     FOR kept IN SELECT DISTINCT kind, relation::oid, c.oid IS NULL OR kind = 'file' AND NOT relispartition AS is_gone,
@@ -171,12 +181,12 @@ BEGIN
             -- A partition may have been truncated before it was dropped or detached.
             INSERT INTO pgcapture.ddl_state (kind, value)
             SELECT 'truncated', extract(epoch FROM clock_timestamp()) WHERE kept.kind = 'file';
-            PERFORM pgcapture.report_stale(kept.relation, ''::text) WHERE kept.has_new_file AND has_replicas;
+            PERFORM pgcapture.send_stale(kept.relation, ''::text, has_replicas) WHERE kept.has_new_file;
             PERFORM pgcapture.forget_table(kept.kind, kept.relation);
         ELSIF kept.kind = 'identity' THEN
             PERFORM pgcapture.keep_writable(kept.relation) WHERE pgcapture.block_grants();
         ELSIF kept.kind = 'keyless' THEN
-            PERFORM pgcapture.resume_table(kept.relation, id) WHERE pgcapture.block_grants();
+            PERFORM pgcapture.resume_table(kept.relation, id) WHERE pgcapture.is_our_publication(id) AND pgcapture.block_grants();
         ELSIF kept.kind = 'unpublished' THEN
             PERFORM pgcapture.republish_table(kept.relation);
         END IF;
@@ -192,6 +202,7 @@ CREATE OR REPLACE FUNCTION pgcapture.may_have_truncated(since numeric)
 RETURNS boolean LANGUAGE sql STABLE SECURITY DEFINER AS $function$
     SELECT EXISTS (SELECT FROM pgcapture.ddl_state LEFT JOIN pg_class c ON c.oid = relation WHERE CASE kind
         WHEN 'file' THEN value IS DISTINCT FROM relfilenode::text WHEN 'truncated' THEN value::numeric > since END)
+    OR NOT EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'intact')
 $function$;
 
 -- For the node: lists the tables that wait to be published, and their partitions.
@@ -258,6 +269,10 @@ FOR EACH STATEMENT EXECUTE FUNCTION pgcapture.guard_rows();
 
 DO $do$
 BEGIN
+    -- Earlier versions wrote no such row. Their other rows show that the state has not been lost.
+    INSERT INTO pgcapture.ddl_state (kind)
+    SELECT 'intact' FROM pgcapture.ddl_state WHERE kind = 'owner' EXCEPT SELECT kind FROM pgcapture.ddl_state;
+    PERFORM pgcapture.recover_files();
     PERFORM pgcapture.update_readers();
     DELETE FROM pgcapture.ddl_state WHERE kind = 'owner' AND object IS NULL;
     PERFORM pgcapture.remember_owners(true);

@@ -115,7 +115,7 @@ BEGIN
     FROM tree JOIN pg_index i ON indrelid = relid JOIN pg_class c ON c.oid = indexrelid
     WHERE relpersistence <> 't' AND pgcapture.is_own_write(c.xmin)
     HAVING CASE WHEN changes_type THEN count(*) > 1 AND bool_or(relname ~ '_(idx|key|excl)[0-9]+$')
-        ELSE NOT bool_and(indisprimary) END;
+        ELSE NOT bool_and(indisprimary AND relname !~ '_pkey[0-9]+$') END;
     IF indexes IS NULL THEN
         RETURN NULL;
     END IF;
@@ -155,6 +155,21 @@ BEGIN
         FROM pg_event_trigger_ddl_commands() JOIN pg_class c ON c.oid = objid
         WHERE object_type = 'index' AND relname ~ '_idx[0-9]+$' LIMIT 1);
 END
+$function$;
+
+-- Returns the statement that gives the new sequences of columns their numbered names (t_id_seq1), or NULL if there are none.
+-- A replica without the whole schema may lack the sequence that has taken the unnumbered name.
+CREATE OR REPLACE FUNCTION pgcapture.sequence_names_correction()
+RETURNS text LANGUAGE sql SET quote_all_identifiers = off AS $function$
+    SELECT string_agg(pgcapture.replica_block(format($block$
+        BEGIN
+            EXECUTE format('ALTER SEQUENCE %%s RENAME TO %%I', pg_get_serial_sequence(%L, %L), %L);
+        EXCEPTION WHEN duplicate_table THEN NULL;
+        END$block$, attrelid::regclass, attname, relname)), '; ')
+    FROM pg_event_trigger_ddl_commands() made JOIN pg_class c ON c.oid = made.objid
+    JOIN pg_depend d ON (d.classid, d.objid, refclassid) = (c.tableoid, c.oid, c.tableoid) AND deptype IN ('a', 'i')
+    JOIN pg_attribute ON (attrelid, attnum) = (refobjid, refobjsubid)
+    WHERE command_tag = 'CREATE SEQUENCE' AND relname ~ '_seq[0-9]+$'
 $function$;
 
 -- A foreign key to a partitioned table has a hidden constraint for each partition. Before 18 their names are numbered like
@@ -313,10 +328,18 @@ BEGIN
             exact := pgcapture.replica_block('NULL');
         END IF;
     END IF;
-    IF words ~* '[[:<:]](partition[[:space:]]+of|attach|including)[[:>:]]' THEN
+    IF words ~* '[[:<:]](partition[[:space:]]+of|attach|including)[[:>:]]'
+        -- A replica without the whole schema may lack the table whose index has taken the unnumbered name.
+        OR words ~* '[[:<:]](unique|primary|exclude)[[:>:]]' AND EXISTS (
+            SELECT FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+            WHERE indrelid = target.oid AND relname ~ '_(p?key|excl)[0-9]+$' AND pgcapture.is_own_write(c.xmin))
+    THEN
         corrections := corrections || pgcapture.index_names_correction(false);
     ELSIF words ~* '[[:<:]]type[[:>:]]' THEN
         corrections := corrections || pgcapture.index_names_correction(true);
+    END IF;
+    IF words ~* 'serial|identity|including' THEN
+        corrections := corrections || pgcapture.sequence_names_correction();
     END IF;
     IF tag = 'CREATE TABLE' AND words ~* '[[:<:]]including[[:space:]]+(all|indexes|statistics|comments)[[:>:]]' THEN
         corrections := corrections || pgcapture.like_correction();

@@ -82,21 +82,29 @@ RETURNS oid[] LANGUAGE sql STABLE AS $function$
         || ARRAY(SELECT oid FROM pg_publication WHERE puballtables OR oid IN (SELECT publication FROM pgcapture.ddl_patterns))
 $function$;
 
+-- Returns the schemas that a publication lists.
+CREATE OR REPLACE FUNCTION pgcapture.published_schemas(publication oid)
+RETURNS oid[] LANGUAGE plpgsql STABLE AS $function$
+BEGIN
+    IF current_setting('server_version_num')::int < 150000 THEN
+        RETURN '{}';
+    END IF;
+    RETURN ARRAY(SELECT pnnspid FROM pg_publication_namespace WHERE pnpubid = publication);
+END
+$function$;
+
 -- Reports all tables of a publication once it sends every kind of change again. State of kind `partial` lists the
 -- publications that do not. pg_publication_tables is avoided, because it locks the tables.
 CREATE OR REPLACE FUNCTION pgcapture.check_operations(publication oid)
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     noted constant tid[] := ARRAY(SELECT ctid FROM pgcapture.ddl_state WHERE kind = 'partial' AND object = publication);
-    schemas oid[] := '{}';
+    schemas constant oid[] := pgcapture.published_schemas(publication);
 BEGIN
     IF EXISTS (SELECT FROM pg_publication WHERE oid = publication AND NOT (pubinsert AND pubupdate AND pubdelete AND pubtruncate))
     THEN
         INSERT INTO pgcapture.ddl_state (kind, object) SELECT 'partial', publication WHERE noted = '{}';
     ELSIF noted <> '{}' THEN
-        IF current_setting('server_version_num')::int >= 150000 THEN
-            schemas := ARRAY(SELECT pnnspid FROM pg_publication_namespace WHERE pnpubid = publication);
-        END IF;
         PERFORM pgcapture.report_stale(c.oid, pubname::text) FROM pg_publication p, pg_class c
         WHERE p.oid = publication AND (c.oid IN (SELECT prrelid FROM pg_publication_rel WHERE prpubid = publication)
             OR relkind IN ('r', 'p') AND relpersistence = 'p' AND c.oid >= 16384

@@ -257,6 +257,9 @@ BEGIN
         FROM pg_event_trigger_dropped_objects(), LATERAL (SELECT CASE
             WHEN object_type = 'statistics object' THEN 'statistics'
             WHEN object_type IN ('function', 'procedure', 'aggregate') THEN 'routine'
+            WHEN object_type = 'foreign-data wrapper' THEN 'foreign data wrapper'
+            WHEN object_type ~ '^(server|cast|conversion|operator.*|text search .*)$'
+                AND classid NOT IN ('pg_amop'::regclass, 'pg_amproc'::regclass) THEN object_type
             WHEN object_type IN ('table', 'view', 'materialized view', 'foreign table', 'sequence', 'index', 'type',
                 'schema', 'extension', 'trigger', 'policy', 'rule', 'collation') THEN object_type
             END) a(keyword)
@@ -493,7 +496,7 @@ $function$;
 -- extensions, and objects of this server: publications, subscriptions, user mappings and our own schema.
 CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
--- pgcapture DDL capture, version 18
+-- pgcapture DDL capture, version 19
 DECLARE
     is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
     author text := current_setting('pgcapture.caller_role', true);
@@ -537,7 +540,7 @@ BEGIN
             bool_and(address_names[1] = 'pgcapture')
         INTO is_temporary, kept, is_apart
         -- Older minor versions do not set is_temporary for triggers and policies.
-        FROM pg_event_trigger_dropped_objects(), LATERAL (SELECT address_names[1] = 'pg_temp') a(in_temp)
+        FROM pg_event_trigger_dropped_objects() d, LATERAL (SELECT d.is_temporary OR address_names[1] = 'pg_temp') a(in_temp)
         WHERE original;
     ELSIF TG_EVENT = 'ddl_command_end' AND NOT is_drop THEN
         SELECT count(*), bool_or(in_extension),
@@ -552,7 +555,8 @@ BEGIN
     END IF;
     found := pgcapture.running_statement(stack, TG_TAG, TG_EVENT <> 'sql_drop');
     -- For watch_tables(), which fires next.
-    PERFORM set_config('pgcapture.words', CASE TG_TAG WHEN 'ALTER TABLE' THEN left(found.words, 10000) ELSE '' END, true);
+    PERFORM set_config('pgcapture.words', CASE WHEN TG_TAG = 'ALTER TABLE' THEN left(found.words, 10000)
+        WHEN TG_TAG ~ '^DROP' THEN right(found.words, 100) ELSE '' END, true);
     IF found.is_member OR is_temporary OR is_apart OR is_drop AND TG_EVENT = 'ddl_command_end'
         -- Nothing has changed, or REFRESH MATERIALIZED VIEW CONCURRENTLY works with tables of its own.
         OR total = 0 AND found.words ~* '[[:<:]](if[[:space:]]+(not[[:space:]]+)?exists|pg_temp_[0-9]+)[[:>:]]'

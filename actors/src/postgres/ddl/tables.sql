@@ -18,7 +18,8 @@ END
 $function$;
 
 -- Reports that a table has rows which the stream lacks: for one publication, or for all when `publication` is empty.
-CREATE OR REPLACE FUNCTION pgcapture.report_stale(id oid, publication text)
+-- Replicas always get the report, and consumers if `to_consumers` is true.
+CREATE OR REPLACE FUNCTION pgcapture.send_stale(id oid, publication text, to_consumers boolean)
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     stale constant jsonb := (
@@ -27,9 +28,16 @@ DECLARE
         WHERE type = 'table' AND object_names[1] !~ '^(pg_temp|pgcapture$)');
 BEGIN
     IF stale IS NOT NULL THEN
-        PERFORM pgcapture.tell_of_table('table_stale', id, publication);
+        PERFORM pgcapture.tell_of_table('table_stale', id, publication) WHERE to_consumers;
         PERFORM pgcapture.write_notice(jsonb_build_object('stale', stale), NULL::text);
     END IF;
+END
+$function$;
+
+CREATE OR REPLACE FUNCTION pgcapture.report_stale(id oid, publication text)
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    PERFORM pgcapture.send_stale(id, publication, true);
 END
 $function$;
 
@@ -52,7 +60,9 @@ DECLARE
 BEGIN
     PERFORM pgcapture.tell_of_table('table_made', id, made ->> 'sql');
     PERFORM pgcapture.write_notice(
-        jsonb_build_object('made', made, 'rights', pgcapture.author_rights(author, '', true)) || pgcapture.table_schemas(), author);
+        jsonb_build_object('made', made, 'rights', pgcapture.author_rights(author, '', true),
+            'objects', jsonb_build_array(jsonb_build_object('kind', 'relation', 'schema', made -> 'schema', 'name', made -> 'table')),
+            'is_unselected', pgcapture.are_unselected()) || pgcapture.table_schemas(), author);
 END
 $function$;
 
@@ -234,50 +244,6 @@ BEGIN
 END
 $function$;
 
--- Lists the partitions with rows of their own at and below some tables. Unlike pg_partition_tree(), it locks none.
-CREATE OR REPLACE FUNCTION pgcapture.leaves(ids oid[], OUT id oid, OUT file text)
-RETURNS SETOF record LANGUAGE sql STABLE AS $function$
-    WITH RECURSIVE tree (relid) AS (
-        SELECT unnest(ids) UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = relid)
-    SELECT relid, relfilenode::text FROM tree JOIN pg_class c ON c.oid = relid WHERE relkind = 'r' AND relispartition
-$function$;
-
--- PostgreSQL does not publish the TRUNCATE of a single partition, but gives it a new file. State of kind `file` holds the
--- file of each partition; this adds those that are missing.
-CREATE OR REPLACE FUNCTION pgcapture.note_files(ids oid[])
-RETURNS void LANGUAGE plpgsql AS $function$
-BEGIN
-    INSERT INTO pgcapture.ddl_state (kind, relation, value) SELECT 'file', id, file FROM pgcapture.leaves(ids)
-    WHERE NOT EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'file' AND relation = id);
-END
-$function$;
-
--- Reports the partitions that have a new file, and forgets their old one. VACUUM FULL and a TRUNCATE of the whole table
--- look the same, so the report is only worth its false alarms where there are replicas. State of kind `truncated` holds
--- the time of a report.
-CREATE OR REPLACE FUNCTION pgcapture.check_files(ids oid[], reports boolean)
-RETURNS void LANGUAGE plpgsql AS $function$
-DECLARE
-    changed oid;
-    parents oid[];
-BEGIN
-    FOR changed IN SELECT DISTINCT id FROM pgcapture.leaves(ids)
-        JOIN pgcapture.ddl_state ON kind = 'file' AND relation = id WHERE value <> file
-    LOOP
-        IF reports THEN
-            PERFORM pgcapture.report_stale(changed, ''::text);
-            INSERT INTO pgcapture.ddl_state (kind, value) VALUES ('truncated', extract(epoch FROM clock_timestamp()));
-            parents := parents || (pgcapture.with_ancestors(changed))[2:];
-        END IF;
-        PERFORM pgcapture.forget_table('file', changed);
-    END LOOP;
-    -- A TRUNCATE of the parent leaves out a partition whose concurrent detach has not finished, except on replicas.
-    IF parents IS NOT NULL THEN
-        PERFORM pgcapture.report_stale(inhrelid, ''::text) FROM pg_inherits WHERE inhdetachpending AND inhparent = ANY (parents);
-    END IF;
-END
-$function$;
-
 -- Stores the replica identity that FULL has replaced, unless it was our own DEFAULT in place of the application's NOTHING.
 CREATE OR REPLACE FUNCTION pgcapture.remember_identity(id oid, setting text)
 RETURNS void LANGUAGE plpgsql AS $function$
@@ -417,6 +383,11 @@ BEGIN
         PERFORM pgcapture.publish_table(id);
         IF EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = ANY (pgcapture.with_ancestors(id))
             AND pgcapture.is_our_publication(prpubid))
+            -- Another source may still wait for the table.
+            AND NOT EXISTS (
+                SELECT p.oid FROM pg_publication p
+                WHERE p.oid IN (SELECT publication FROM pgcapture.ddl_patterns) AND pgcapture.is_selected(id, p.oid)
+                EXCEPT SELECT pgcapture.listing_publications(pgcapture.with_ancestors(id)))
         THEN
             PERFORM pgcapture.forget_table('unpublished', id);
         END IF;
@@ -610,14 +581,25 @@ BEGIN
         PERFORM pgcapture.report_schema_members(id);
     END IF;
     IF tag = 'ALTER TABLE' THEN
-        -- An attached partition brings its rows into a publication.
-        PERFORM pgcapture.report_stale(leaf.relid::oid, pubname::text)
-        FROM (SELECT inhrelid FROM pg_inherits WHERE inhparent = id AND pgcapture.is_recent(xmin)
-            AND pgcapture.is_own_write(xmin) OFFSET 0) attached,
-            pg_partition_tree(inhrelid) leaf, pg_partition_ancestors(id) above
-        JOIN pg_publication_rel r ON prrelid = above.relid JOIN pg_publication p ON p.oid = pgcapture.main_publication(prpubid)
-        WHERE leaf.isleaf AND (pg_relation_size(leaf.relid) > 0 OR NOT pgcapture.is_new_table(leaf.relid::oid))
-        AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = inhrelid AND pgcapture.main_publication(prpubid) = p.oid);
+        PERFORM pgcapture.report_attached(id);
+        PERFORM pgcapture.report_relabelled(id, detached) WHERE detached IS NOT NULL;
+        -- Consumers usually lack the values of a generated column. Replicas have computed them.
+        IF words ~* '[[:<:]]drop[[:space:]]+expression[[:>:]]'
+            AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = id AND pgcapture.is_recent(xmin) AND pgcapture.is_own_write(xmin))
+        THEN
+            FOR below IN WITH RECURSIVE tree (relid) AS (SELECT id UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = relid)
+                SELECT relid FROM tree WHERE pg_relation_size(relid) > 0
+            LOOP
+                PERFORM pgcapture.tell_of_table('table_stale', below, ''::text);
+            END LOOP;
+        END IF;
+    END IF;
+    -- Reading the state could make a serializable transaction fail. The node notes the files within seconds then.
+    IF current_setting('transaction_isolation') <> 'serializable'
+        AND EXISTS (SELECT FROM pg_class WHERE oid = id AND (relispartition OR relhassubclass))
+    THEN
+        PERFORM pgcapture.note_files(ARRAY[id])
+        WHERE EXISTS (SELECT FROM pg_publication WHERE pubviaroot AND oid = ANY (pgcapture.source_publications()));
     END IF;
     IF NOT EXISTS (SELECT FROM pgcapture.ddl_patterns)
         AND NOT EXISTS (SELECT FROM pg_publication WHERE pgcapture.is_our_publication(oid))
@@ -640,12 +622,6 @@ BEGIN
     LOOP
         PERFORM pgcapture.keep_writable(below);
     END LOOP;
-    -- Reading the state could make a serializable transaction fail. The node notes the files within seconds then.
-    IF current_setting('transaction_isolation') <> 'serializable'
-        AND EXISTS (SELECT FROM pg_class WHERE oid = id AND (relispartition OR relhassubclass))
-    THEN
-        PERFORM pgcapture.note_files(ARRAY[id]);
-    END IF;
     -- pgoutput of 14 remembers whether a table was published before it was attached or detached, until a publication
     -- changes.
     IF current_setting('server_version_num')::int < 150000 AND words ~* '[[:<:]](at|de)tach[[:space:]]+partition[[:>:]]' THEN
@@ -689,6 +665,13 @@ BEGIN
         PERFORM pgcapture.check_ddl_publications();
     END IF;
     IF pgcapture.is_replaying() THEN
+        -- The replica of an upgrade can have our publication, which must not reject the applier's changes.
+        IF TG_TAG = 'ALTER TABLE' AND TG_EVENT = 'ddl_command_end' AND current_setting('server_version_num')::int >= 180000 THEN
+            PERFORM pgcapture.make_acceptable(c.oid, 'f'::text, prpubid)
+            FROM (SELECT DISTINCT adrelid FROM pg_attrdef) defaults JOIN pg_class c ON c.oid = adrelid, pg_publication_rel
+            WHERE EXISTS (SELECT FROM pg_publication) AND relreplident = 'f' AND pgcapture.is_recent(c.xmin)
+            AND prrelid = ANY (pgcapture.with_ancestors(c.oid)) AND pgcapture.is_our_publication(prpubid);
+        END IF;
         RETURN;
     ELSIF TG_EVENT = 'table_rewrite' THEN
         id := pg_event_trigger_table_rewrite_oid();
@@ -727,7 +710,7 @@ BEGIN
             PERFORM pgcapture.after_table(id, TG_TAG, words);
         END LOOP;
     ELSIF TG_TAG IN ('DROP INDEX', 'DROP TYPE', 'DROP DOMAIN', 'DROP COLLATION', 'DROP FUNCTION', 'DROP EXTENSION',
-        'DROP SCHEMA', 'DROP OWNED', 'ALTER TYPE')
+        'DROP SCHEMA', 'DROP OWNED', 'ALTER TYPE') OR TG_TAG ~ '^DROP' AND words ~* '[[:<:]]cascade[[:>:]]'
     THEN
         -- These may drop a key without naming its table, which they have locked. Tables with a plain key are skipped,
         -- because a long migration has locked many.

@@ -114,6 +114,16 @@ impl Pair {
         self.source.tables(publication).await
     }
 
+    /// Returns whether the source still has a table.
+    pub(crate) async fn has_table(&mut self, table: &Table) -> Result<bool, CopyError> {
+        let sql = "SELECT FROM pg_class WHERE oid = $1";
+        Ok(!self
+            .source
+            .query("look up a table", sql, &[&table.oid])
+            .await?
+            .is_empty())
+    }
+
     /// Reports the tables that `spec` selects but the publication does not include.
     pub(crate) async fn uncaptured(
         &mut self,

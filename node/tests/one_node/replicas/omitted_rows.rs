@@ -86,6 +86,17 @@ async fn without_triggers_published_tables_are_copied_and_later_ddl_capture_need
         .await?;
     pair.until_equal().await?;
 
+    let publish = "ALTER PUBLICATION pgcapture_shop SET (publish =";
+    server
+        .sql(&format!("{publish} 'insert'); DELETE FROM u"))
+        .await?;
+    node.until("source show shop", |it| it.to_string().contains("PGC-S81"))
+        .await?;
+    server
+        .sql(&format!("{publish} 'insert, update, delete, truncate')"))
+        .await?;
+    pair.until_equal().await?;
+
     let install = node.run("source ddl install shop --print").await?;
     server.sql(&install.stdout).await?;
     pair.until("following", "PGC-A19").await?;
@@ -93,6 +104,22 @@ async fn without_triggers_published_tables_are_copied_and_later_ddl_capture_need
         .await?;
     assert!(node.json("replica show r1").await?["trouble"].is_null());
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_replica_acts_on_the_nodes_reports_once_the_triggers_are_removed() -> Result<()> {
+    let pair = Pair::of(&format!("{T}; {U}; INSERT INTO u VALUES (1)"), "").await?;
+    pair.follow("").await?;
+    let (server, node) = (&pair.harness.server, &pair.harness.node);
+    server
+        .sql("ALTER TABLE u ADD r float DEFAULT random()")
+        .await?;
+    pair.until_equal().await?;
+    node.run("source ddl remove shop\nsource set shop --tables public.t")
+        .await?;
+    server.sql("INSERT INTO u VALUES (2)").await?;
+    node.run("source set shop --tables 'public.*'").await?;
+    pair.until_equal().await
 }
 
 #[tokio::test(flavor = "multi_thread")]

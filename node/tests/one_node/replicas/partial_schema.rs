@@ -307,3 +307,31 @@ async fn a_copied_domain_does_not_inherit_a_later_default() -> Result<()> {
     assert_eq!(pair.replica.value(insert).await?, "t");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn objects_that_the_replica_lacks_change_no_name_and_halt_no_statement_on_each_major()
+-> Result<()> {
+    let columns = "(id serial PRIMARY KEY, n int GENERATED ALWAYS AS IDENTITY, mail text UNIQUE)";
+    let schema = format!(
+        "{DONE}; CREATE TABLE t {columns}; ALTER TABLE t RENAME TO excluded; \
+         CREATE SCHEMA other; CREATE TYPE other.mood AS ENUM ('ok'); CREATE CAST (other.mood AS int) WITH INOUT; \
+         CREATE FOREIGN DATA WRAPPER w; CREATE SERVER s FOREIGN DATA WRAPPER w; \
+         CREATE OPERATOR === (FUNCTION = int4eq, LEFTARG = int, RIGHTARG = int); CREATE TEXT SEARCH CONFIGURATION c (COPY = english)"
+    );
+    let pair = Pair::of(&schema, "--exclude public.excluded").await?;
+    pair.follow("").await?;
+    let migration = format!(
+        "CREATE TABLE t {columns}; DROP CAST (other.mood AS int); DROP SERVER s; DROP FOREIGN DATA WRAPPER w; \
+         DROP OPERATOR === (int, int); DROP TEXT SEARCH CONFIGURATION c; \
+         CREATE TABLE other.backup AS SELECT 'ok'::other.mood; CREATE TYPE pg_temp.r AS (a int); DROP TYPE pg_temp.r"
+    );
+    pair.harness.server.sql(&migration).await?;
+    pair.until_applied().await?;
+    let names =
+        "SELECT string_agg(relname, ' ' ORDER BY relname) FROM pg_class WHERE relname ~ '^t_'";
+    assert_eq!(
+        pair.replica.value(names).await?,
+        "t_id_seq1 t_mail_key1 t_n_seq1 t_pkey1"
+    );
+    Ok(())
+}

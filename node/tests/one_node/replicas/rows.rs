@@ -13,6 +13,9 @@ async fn unusual_keys_and_values_are_replicated() -> Result<()> {
         "CREATE TABLE full_root (id int PRIMARY KEY, body text) PARTITION BY LIST (id);
          CREATE TABLE leaf PARTITION OF full_root DEFAULT; ALTER TABLE full_root REPLICA IDENTITY FULL;
          INSERT INTO full_root VALUES (1, {LONG});
+         CREATE TABLE covering (id int, note text, PRIMARY KEY (id) INCLUDE (note)) PARTITION BY LIST (id);
+         CREATE TABLE covered PARTITION OF covering DEFAULT; ALTER TABLE covering REPLICA IDENTITY FULL;
+         INSERT INTO covering VALUES (1);
          CREATE TABLE by_index (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, mail text NOT NULL UNIQUE, v int);
          ALTER TABLE by_index REPLICA IDENTITY USING INDEX by_index_mail_key; INSERT INTO by_index (mail) VALUES ('a');
          CREATE TABLE touched (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, body text);
@@ -27,7 +30,8 @@ async fn unusual_keys_and_values_are_replicated() -> Result<()> {
     );
     let pair = Pair::of(&schema, "").await?;
     pair.follow("").await?;
-    let changes = "UPDATE full_root SET id = 2; UPDATE by_index SET id = DEFAULT; UPDATE touched SET body = body; \
+    let changes = "UPDATE full_root SET id = 2; UPDATE covering SET note = 'a'; \
+         UPDATE by_index SET id = DEFAULT; UPDATE touched SET body = body; \
          UPDATE computed SET n = DEFAULT; UPDATE by_enum SET v = 1; INSERT INTO nested VALUES (1, ARRAY[''::tsquery]); \
          INSERT INTO vectors VALUES (1, '', '1'), (2, '1 2', ''); \
          INSERT INTO searches SELECT g, repeat('a', g % 2)::tsquery FROM generate_series(1, 50) g";

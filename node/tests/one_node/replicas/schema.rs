@@ -182,7 +182,10 @@ async fn a_replica_may_have_partitions_and_triggers_of_its_own() -> Result<()> {
         .until("SELECT v || others.id FROM t, others", "ar2")
         .await?;
     source.sql("TRUNCATE t CASCADE").await?;
-    replica.until("SELECT count(*) FROM lines", "0").await
+    replica.until("SELECT count(*) FROM lines", "0").await?;
+    pair.harness.node.run("replica recopy r1 lines").await?;
+    pair.until("halted", "partitioned only on the replica")
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

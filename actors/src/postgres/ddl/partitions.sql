@@ -1,0 +1,112 @@
+-- Reports the rows that a partitioned table gains or loses without a change in the stream: when a partition is
+-- attached, detached or truncated.
+
+-- Lists the partitions with rows of their own at and below some tables. Unlike pg_partition_tree(), it locks none.
+CREATE OR REPLACE FUNCTION pgcapture.leaves(ids oid[], OUT id oid, OUT file text)
+RETURNS SETOF record LANGUAGE sql STABLE AS $function$
+    WITH RECURSIVE tree (relid) AS (
+        SELECT unnest(ids) UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = relid)
+    SELECT relid, relfilenode::text FROM tree JOIN pg_class c ON c.oid = relid WHERE relkind = 'r' AND relispartition
+$function$;
+
+-- PostgreSQL does not publish the TRUNCATE of a single partition, but gives it a new file. State of kind `file` holds the
+-- file of each partition; this adds those that are missing.
+CREATE OR REPLACE FUNCTION pgcapture.note_files(ids oid[])
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    INSERT INTO pgcapture.ddl_state (kind, relation, value) SELECT 'file', id, file FROM pgcapture.leaves(ids)
+    WHERE NOT EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'file' AND relation = id);
+END
+$function$;
+
+-- Reports the partitions that have a new file, and forgets their old one. VACUUM FULL and a TRUNCATE of the whole table
+-- look the same, so consumers get the report only where there are replicas. The notice for replicas is always written,
+-- because all sources of the database share this state. State of kind `truncated` holds the time of a report.
+CREATE OR REPLACE FUNCTION pgcapture.check_files(ids oid[], reports boolean)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    changed oid;
+    parents oid[];
+BEGIN
+    FOR changed IN SELECT DISTINCT id FROM pgcapture.leaves(ids)
+        JOIN pgcapture.ddl_state ON kind = 'file' AND relation = id WHERE value <> file
+    LOOP
+        PERFORM pgcapture.send_stale(changed, ''::text, reports);
+        INSERT INTO pgcapture.ddl_state (kind, value) VALUES ('truncated', extract(epoch FROM clock_timestamp()));
+        parents := parents || (pgcapture.with_ancestors(changed))[2:];
+        PERFORM pgcapture.forget_table('file', changed);
+    END LOOP;
+    -- A TRUNCATE of the parent leaves out a partition whose concurrent detach has not finished, except on replicas.
+    IF parents IS NOT NULL THEN
+        PERFORM pgcapture.send_stale(inhrelid, ''::text, reports)
+        FROM pg_inherits WHERE inhdetachpending AND inhparent = ANY (parents);
+    END IF;
+END
+$function$;
+
+-- Returns the tables whose partitions a publication may send under their parent's name.
+CREATE OR REPLACE FUNCTION pgcapture.published_parents(publication oid)
+RETURNS oid[] LANGUAGE plpgsql STABLE AS $function$
+DECLARE
+    schemas constant oid[] := pgcapture.published_schemas(publication);
+BEGIN
+    RETURN ARRAY(SELECT prrelid FROM pg_publication_rel WHERE prpubid = publication
+        UNION SELECT partrelid FROM pg_publication p, pg_partitioned_table JOIN pg_class c ON c.oid = partrelid
+        WHERE p.oid = publication AND pubviaroot AND (puballtables OR relnamespace = ANY (schemas)));
+END
+$function$;
+
+-- A crash or failover empties pgcapture.ddl_state, which the absence of the kind `intact` shows. The former files are then
+-- unknown, so this gives an impossible one to each partition that may have been truncated since the last check. Those are
+-- the partitions whose catalog row is newer than a slot's catalog_xmin, which trails the checks of a running source.
+CREATE OR REPLACE FUNCTION pgcapture.recover_files()
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    IF NOT EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'intact') THEN
+        INSERT INTO pgcapture.ddl_state (kind, relation, value)
+        SELECT DISTINCT 'file', id, '' FROM unnest(pgcapture.source_publications()) publication,
+            pgcapture.leaves(pgcapture.published_parents(publication)) JOIN pg_class c ON c.oid = id
+        WHERE age(c.xmin) BETWEEN 0 AND (
+            SELECT max(age(catalog_xmin)) FROM pg_replication_slots WHERE database = current_database());
+        INSERT INTO pgcapture.ddl_state (kind) VALUES ('intact');
+    END IF;
+END
+$function$;
+
+-- Reports the partitions that the running statement has attached to a published table.
+CREATE OR REPLACE FUNCTION pgcapture.report_attached(parent oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    attached oid;
+BEGIN
+    FOR attached IN SELECT inhrelid FROM pg_inherits
+        WHERE inhparent = parent AND pgcapture.is_recent(xmin) AND pgcapture.is_own_write(xmin)
+    LOOP
+        PERFORM pgcapture.report_stale(leaf.relid::oid, pubname::text) FROM pg_partition_tree(attached) leaf, pg_publication p
+        WHERE p.oid IN (SELECT pgcapture.listing_publications(pgcapture.with_ancestors(parent))
+            EXCEPT SELECT pgcapture.listing_publications(ARRAY[attached]))
+        AND leaf.isleaf AND (pg_relation_size(leaf.relid) > 0 OR NOT pgcapture.is_new_table(leaf.relid::oid));
+        PERFORM pgcapture.report_relabelled(parent, attached)
+        WHERE EXISTS (SELECT FROM pg_partition_tree(attached) WHERE pg_relation_size(relid) > 0);
+    END LOOP;
+END
+$function$;
+
+-- Reports an attached or detached table that a publication sends both as a partition and on its own. Consumers have its
+-- earlier changes under the other name. Replicas lack nothing, because they replay the statement.
+CREATE OR REPLACE FUNCTION pgcapture.report_relabelled(parent oid, child oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+BEGIN
+    PERFORM pgcapture.tell_of_table('table_stale', child, pubname::text) FROM pg_publication p
+    WHERE pubviaroot AND (puballtables OR p.oid IN (SELECT pgcapture.listing_publications(pgcapture.with_ancestors(parent))
+        INTERSECT SELECT pgcapture.listing_publications(ARRAY[child])));
+END
+$function$;
+
+-- Lists the publications that name one of some tables, or its schema.
+CREATE OR REPLACE FUNCTION pgcapture.listing_publications(ids oid[])
+RETURNS SETOF oid LANGUAGE sql STABLE AS $function$
+    SELECT pgcapture.main_publication(prpubid) FROM pg_publication_rel WHERE prrelid = ANY (ids)
+    UNION SELECT publication FROM unnest(pgcapture.ddl_publications()) publication
+    WHERE pgcapture.published_schemas(publication) && ARRAY(SELECT relnamespace FROM pg_class WHERE oid = ANY (ids))
+$function$;
