@@ -33,6 +33,8 @@ pub enum Topic {
     Recomputed,
     /// Changes to the system's schemas and to members of extensions, which `pg_dump` omits.
     CatalogChanges,
+    /// Enabled event triggers for `login`.
+    LoginTriggers,
     /// Roles with `CREATEROLE`.
     RoleManagers,
     /// Logical slots other than the source's.
@@ -226,6 +228,8 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         (differs, "roles with CREATEROLE, which from PostgreSQL 16 on need the ADMIN OPTION of each role that they \
                    manage", affected_by(16, Topic::RoleManagers)),
         (differs, "columns that store OIDs, which differ in the other database", source.names(Topic::OidColumns)),
+        (differs, "login triggers; disable those that write until the upgrade is finished, or logins to the read-only database fail",
+            source.names(Topic::LoginTriggers)),
         (differs, "generated columns that are computed again, with the current version of their functions", source.names(Topic::Recomputed)),
         ((&TABLES_MISSING, true), "unlogged partitions of captured tables; make them logged or exclude them",
             source.names(Topic::UnloggedPartitions)),

@@ -54,11 +54,13 @@ const STARTING: &str = "FROM pg_locks JOIN pg_database d ON d.oid = objid WHERE 
      AND classid = 'pg_database'::regclass AND locktype = 'object' AND mode = 'RowExclusiveLock' AND pid IS NOT NULL";
 
 impl Database {
-    /// Adds the fence trigger to every table. It does nothing until the database is fenced.
+    /// Adds the fence trigger to every table. It does nothing until the database is fenced. It ignores our own
+    /// sessions, so that a login trigger that writes cannot keep us from removing the fence.
     pub async fn install_fence_triggers(&mut self) -> Result<(), PgError> {
         let function = format!(
             "CREATE OR REPLACE FUNCTION pgcapture.refuse_writes() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER \
-             SET search_path = pg_catalog, pg_temp AS $$ BEGIN IF EXISTS ({FENCED}) THEN \
+             SET search_path = pg_catalog, pg_temp AS $$ BEGIN IF EXISTS ({FENCED}) \
+             AND NOT (session_user = current_user AND current_setting('application_name') ~ '^pgcapture') THEN \
              RAISE read_only_sql_transaction USING MESSAGE = 'this database takes no writes during its upgrade', \
              HINT = 'Connect to the one that pgcapture upgrade status names.'; END IF; RETURN NULL; END $$"
         );

@@ -106,13 +106,7 @@ impl Database {
         rows.iter().map(Fact::of).collect()
     }
 
-    /// Returns the part of the inventory that describes roles and database settings.
-    pub async fn globals(&mut self) -> Result<Inventory, PgError> {
-        let mut inventory = Inventory::default();
-        self.add_globals(&mut inventory).await?;
-        Ok(inventory)
-    }
-
+    /// Adds the roles and the database's settings.
     pub(super) async fn add_globals(&mut self, inventory: &mut Inventory) -> Result<(), PgError> {
         // Skip our own role's password, which is set separately for each server.
         let own = "SELECT quote_ident(session_user)";

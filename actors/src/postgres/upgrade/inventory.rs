@@ -51,6 +51,8 @@ const CATALOG_CHANGES: &str = include_str!("catalog_changes.sql");
 const ROLE_MANAGERS: &str =
     "SELECT quote_ident(rolname) AS name FROM pg_roles WHERE rolcreaterole AND NOT rolsuper";
 
+const LOGIN_TRIGGERS: &str = "SELECT quote_ident(evtname) AS name FROM pg_event_trigger WHERE evtevent = 'login' AND evtenabled <> 'D'";
+
 const OFFERED_EXTENSIONS: &str = "SELECT name, coalesce(installed_version, default_version) AS value FROM pg_available_extensions";
 
 /// The columns differ between major versions. Reading the row as JSON makes a missing column NULL.
@@ -88,10 +90,10 @@ const SERVER_SETTINGS: &str = "SELECT name, replace(reset_val, 'Etc/UTC', 'UTC')
      UNION SELECT 'default tablespace', spcname FROM pg_database JOIN pg_tablespace t ON t.oid = dattablespace \
      WHERE datname = current_database()";
 
-/// Finds a read-only server whose database is writable only through its own setting, which a switchover resets.
-const OVERRIDDEN_READ_ONLY: &str = "SELECT FROM pg_settings s JOIN pg_file_settings f ON lower(f.name) = s.name \
+/// Finds a read-only server whose database has its own setting, which a switchover resets. Returns that setting.
+const OVERRIDDEN_READ_ONLY: &str = "SELECT s.reset_val::bool FROM pg_settings s JOIN pg_file_settings f ON lower(f.name) = s.name \
      WHERE CASE WHEN s.name = 'default_transaction_read_only' AND s.source = 'database' AND f.applied \
-     THEN f.setting::bool AND NOT s.reset_val::bool END";
+     THEN f.setting::bool END";
 
 /// User mappings whose options the role cannot see, which `pg_dump` omits. The condition is copied
 /// from the `pg_user_mappings` view.
@@ -130,8 +132,13 @@ pub(super) fn generated_identities(publication: &str) -> String {
     )
 }
 
-/// Returns the queries that find data missing from the change stream of publication `$1`.
-pub(super) fn uncaptured_data_queries(version: u32) -> [(Topic, String); 3] {
+fn unlogged() -> String {
+    format!("SELECT {NAME} AS name FROM {RELATIONS} WHERE relkind = 'r' AND relpersistence = 'u'")
+}
+
+/// Returns the queries that find data missing from the change stream of publication `$1`, and the tables that would need
+/// more data in it on PostgreSQL 18.
+pub(super) fn uncaptured_data_queries(version: u32) -> [(Topic, String); 5] {
     let has_filter = match version {
         ..150_000 => "false",
         _ => "prqual IS NOT NULL OR prattrs IS NOT NULL",
@@ -147,6 +154,14 @@ pub(super) fn uncaptured_data_queries(version: u32) -> [(Topic, String); 3] {
         (Topic::Uncaptured, uncaptured()),
         (Topic::Filtered, filtered),
         (Topic::LargeObjects, large.to_owned()),
+        (
+            Topic::UnloggedPartitions,
+            format!("{} AND c.oid IN ({})", unlogged(), published(PUBLICATION)),
+        ),
+        (
+            Topic::GeneratedIdentities,
+            generated_identities(PUBLICATION),
+        ),
     ]
 }
 
@@ -177,10 +192,6 @@ fn inventory_queries() -> Vec<(Topic, String)> {
          WHERE (classid, objid, objsubid) IN ((f.tableoid, f.oid, 0), (c.tableoid, c.oid, attnum)) \
          AND refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass)))"
     );
-    let unlogged_partitions = format!(
-        "SELECT {NAME} AS name FROM {RELATIONS} WHERE relkind = 'r' AND relpersistence = 'u' AND c.oid IN ({})",
-        published(PUBLICATION)
-    );
     let extensions = "SELECT extname AS name, extversion AS value FROM pg_extension";
     let ours = with_spares(PUBLICATION);
     let replication = format!(
@@ -192,11 +203,8 @@ fn inventory_queries() -> Vec<(Topic, String)> {
         format!("SELECT 'default_transaction_read_only' AS name WHERE EXISTS ({FENCED})");
     let major = "SELECT 'major' AS name, (current_setting('server_version_num')::int / 10000)::text AS value";
     vec![
-        (
-            Topic::Unlogged,
-            relations("relkind = 'r' AND relpersistence = 'u'"),
-        ),
-        (Topic::UnloggedPartitions, unlogged_partitions),
+        (Topic::Unlogged, unlogged()),
+        (Topic::LoginTriggers, LOGIN_TRIGGERS.to_owned()),
         (Topic::Sequences, relations("relkind = 'S'")),
         (Topic::OtherSlots, slots),
         (
@@ -219,10 +227,6 @@ fn inventory_queries() -> Vec<(Topic, String)> {
         (Topic::Version, major.to_owned()),
         (Topic::MissingPrivileges, missing_privileges()),
         (Topic::AssumedRole, ASSUMED_ROLE.to_owned()),
-        (
-            Topic::GeneratedIdentities,
-            generated_identities(PUBLICATION),
-        ),
     ]
 }
 
@@ -255,11 +259,19 @@ impl Database {
         config.unpinned = &COMPARED_SETTINGS;
         let mut session = Connection::connect(&config, Replication::Off).await?;
         let is_superuser = "SELECT current_setting('is_superuser')::bool";
-        if session.query_value::<bool>(is_superuser, &[]).await?
-            && !session.query(OVERRIDDEN_READ_ONLY, &[]).await?.is_empty()
-        {
-            let finding = "the server's default_transaction_read_only would apply after a switchover; turn it off";
-            inventory.add(Topic::Unfenceable, finding, "");
+        let is_fenced: Vec<bool> = match session.query_value(is_superuser, &[]).await? {
+            true => session.query_column(OVERRIDDEN_READ_ONLY, &[]).await?,
+            false => Vec::new(),
+        };
+        match is_fenced.first() {
+            Some(true) => {
+                inventory.add(Topic::ServerSettings, "default_transaction_read_only", "on");
+            }
+            Some(false) => {
+                let finding = "the server's default_transaction_read_only would apply after a switchover; turn it off";
+                inventory.add(Topic::Unfenceable, finding, "");
+            }
+            None => {}
         }
         for row in session
             .query(SERVER_SETTINGS, &[&COMPARED_SETTINGS.as_slice()])
@@ -269,6 +281,15 @@ impl Database {
             inventory.add(Topic::ServerSettings, &name, &value);
         }
         Ok(())
+    }
+
+    /// Returns the part of the inventory that a switchover reads again before its fence.
+    pub async fn late_inventory(&mut self) -> Result<Inventory, PgError> {
+        let mut inventory = self
+            .query_inventory([(Topic::Unlogged, unlogged())], &[])
+            .await?;
+        self.add_globals(&mut inventory).await?;
+        Ok(inventory)
     }
 
     /// Counts the tables that belong to no extension.

@@ -3,7 +3,7 @@
 //!
 //! Every step is idempotent and may be repeated by this node or by the source's next owner.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use pgcapture_actors::{clock, postgres::upgrade::Database};
 use pgcapture_engine::{
@@ -84,9 +84,10 @@ impl Run {
                 .sources
                 .record_unfence(&self.name, self.switchover.began_at, has_failed);
         };
+        let mut is_repeat = was_cut_off;
         let unfence = || {
-            self.journal
-                .step("let writers in", Box::pin(self.unfence(was_cut_off)))
+            let unfence = self.unfence(mem::replace(&mut is_repeat, true));
+            self.journal.step("let writers in", Box::pin(unfence))
         };
         self.retry_notifying(unfence, || record(true)).await;
         record(false);
@@ -122,7 +123,8 @@ impl Run {
         done
     }
 
-    async fn unfence(&self, was_cut_off: bool) -> Result<(), SourceError> {
+    /// `is_repeat`: an earlier attempt may have removed the fence without terminating the read-only sessions.
+    async fn unfence(&self, is_repeat: bool) -> Result<(), SourceError> {
         let pair = self.upgrades.pair(&self.name)?;
         let config = self.upgrades.sources.connection_of(&pair.source)?;
         let mut source = Database::connect_exclusive(&config).await?;
@@ -130,7 +132,7 @@ impl Run {
         // while a later switchover fenced the database.
         self.advance(SwitchoverStep::Stay(None)).await?;
         source.stop_following(&pair.replica.log_id()).await?;
-        if was_cut_off || source.is_fenced().await? {
+        if is_repeat || source.is_fenced().await? {
             source.unfence().await?;
         }
         Ok(())

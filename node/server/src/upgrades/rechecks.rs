@@ -14,9 +14,9 @@ use super::{Run, Sides, failure};
 use crate::sources::SourceError;
 
 impl Run {
-    /// Warns of roles and database settings that differ now. Does not repeat an earlier warning.
+    /// Warns of roles and database settings that differ now, and of unlogged tables. Does not repeat an earlier warning.
     pub(super) async fn recheck_globals(&self, sides: &mut Sides) -> Result<(), SourceError> {
-        let (source, other) = tokio::join!(sides.from.globals(), sides.to.globals());
+        let (source, other) = tokio::join!(sides.from.late_inventory(), sides.to.late_inventory());
         for found in obstacles(&source?, &other?, false) {
             let warning = OperatorMessage::new(found.error_code, &found.text);
             self.journal.warn(warning);
@@ -65,6 +65,6 @@ pub(super) async fn check_same_capture(
     if source.capture(publication).await? == *checked {
         return Ok(());
     }
-    let text = "tables were created, dropped or published during the switchover, or large objects were created";
+    let text = "tables were created, altered, dropped or published during the switchover, or large objects were created";
     Err(failure(&ABORTED, text))
 }

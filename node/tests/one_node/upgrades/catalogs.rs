@@ -3,7 +3,7 @@
 
 use pgcapture_harness::{Result, Server};
 
-use super::complete::servers;
+use super::{LONG_DOWNTIME, complete::servers};
 use crate::T;
 
 const CHANGES: &str = "ALTER FUNCTION unaccent(text) IMMUTABLE; \
@@ -141,4 +141,51 @@ async fn the_trial_restore_names_a_rejected_object_and_leaves_nothing() -> Resul
     node.run(&format!("{plan} # did not finish … out_of_memory"))
         .await?;
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn system_types_and_a_generated_column_after_a_rehearsal_are_replicated_to_18() -> Result<()>
+{
+    let Some(new) = Server::setup().with_major(18..)? else {
+        return Ok(());
+    };
+    let (harness, new) = servers(Server::setup(), new).await?;
+    let (old, node) = (&harness.server, &harness.node);
+    let schema = "CREATE TABLE t (name information_schema.sql_identifier PRIMARY KEY, n information_schema.cardinal_number, \
+         answers information_schema.yes_or_no[]); ALTER TABLE t REPLICA IDENTITY FULL";
+    harness.captures(schema, "").await?;
+    node.run(&format!(
+        "upgrade start shop --to $NEW\nupgrade rehearse shop {LONG_DOWNTIME}"
+    ))
+    .await?;
+    old.sql("INSERT INTO t VALUES ('a', 1, '{YES}'); ALTER TABLE t ADD g int GENERATED ALWAYS AS (n * 2) STORED").await?;
+    old.sql("UPDATE t SET n = 2").await?;
+    new.until(
+        "SELECT to_json(t) FROM t",
+        r#"{"name":"a","n":2,"answers":["YES"],"g":4}"#,
+    )
+    .await?;
+    node.run(&format!("upgrade cutover shop {LONG_DOWNTIME}"))
+        .await?;
+    new.sql("UPDATE t SET n = 3").await?;
+    old.until("SELECT g FROM t", "6").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_login_trigger_that_writes_does_not_keep_the_source_fenced() -> Result<()> {
+    let Some(setup) = Server::setup().with_major(17..)? else {
+        return Ok(());
+    };
+    let (harness, _new) = servers(setup.clone(), setup).await?;
+    let (old, node) = (&harness.server, &harness.node);
+    harness.captures(T, "").await?;
+    node.run("upgrade start shop --to $NEW").await?;
+    let trigger = "CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN DELETE FROM public.t; END'; \
+         CREATE EVENT TRIGGER audit ON login EXECUTE FUNCTION audit()";
+    old.sql(trigger).await?;
+    let rehearse = format!(
+        "upgrade rehearse shop --accept-schema-differences {LONG_DOWNTIME} # login triggers … audit"
+    );
+    node.run(&rehearse).await?;
+    old.sql("INSERT INTO t VALUES (1)").await.map(drop)
 }

@@ -12,7 +12,10 @@ async fn refreshes_and_role_changes_after_the_first_checks_are_reported() -> Res
         .await?;
     for (change, outcome) in [
         ("", "aborted … populated or emptied … total"),
-        ("CREATE ROLE late", "done … role late … older rows … total"),
+        (
+            "CREATE ROLE late; CREATE UNLOGGED TABLE scratch ()",
+            "done … role late … scratch … older rows … total",
+        ),
     ] {
         // The switchover waits for this lock when it adds its triggers, after it has refreshed the views.
         let holder = old.session("postgres").await?;

@@ -62,7 +62,25 @@ async fn the_plan_rejects_a_server_that_would_stay_read_only() -> Result<()> {
     .await?;
     let report = harness.node.run(plan).await?.stdout;
     assert!(report.contains("would apply after"), "{report}");
-    Ok(())
+
+    // The fence of the replica hides the setting too.
+    new.sql("ALTER SYSTEM RESET default_transaction_read_only")
+        .await?;
+    new.sql("SELECT pg_reload_conf(); ALTER DATABASE postgres RESET ALL")
+        .await?;
+    new.until("SHOW default_transaction_read_only", "off")
+        .await?;
+    harness.node.run("upgrade start shop --to $NEW").await?;
+    let admin = new.session("template1").await?;
+    admin
+        .sql("ALTER SYSTEM SET default_transaction_read_only = on")
+        .await?;
+    admin.sql("SELECT pg_reload_conf()").await?;
+    harness
+        .node
+        .run("upgrade cutover shop # 1: would stay read-only")
+        .await
+        .map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
