@@ -154,7 +154,7 @@ struct TailState {
 
 impl TailState {
     /// Prints the messages that have not been printed yet.
-    async fn show(&mut self, messages: Vec<CaptureMessage>) -> Result<(), Failure> {
+    async fn show(&mut self, messages: &[CaptureMessage]) -> Result<(), Failure> {
         let mut out = String::new();
         for message in messages {
             let position = message.checkpoint.as_ref().map(|it| (it.lsn, it.seq));
@@ -164,10 +164,10 @@ impl TailState {
             }
             self.last = position.or(self.last);
             self.failures = 0;
-            if let Some(warning) = missing_rows(&message) {
+            if let Some(warning) = missing_rows(message) {
                 output::stderr(&warning);
             }
-            if self.remaining > 0 && self.lines.write(&mut out, &message) {
+            if self.remaining > 0 && self.lines.write(&mut out, message) {
                 self.remaining -= 1;
             }
         }
@@ -211,12 +211,13 @@ async fn follow(
         let Some(message) = messages.message().await.map_err(stream_failure)? else {
             return check_stream_end(args);
         };
-        let messages = unpack(message);
-        let types = &mut state.lines.types;
+
         // Types belong to the stream, so ignore a `/consumer` suffix.
         let stream = args.stream.split('/').next().unwrap_or_default();
-        types.fetch_missing(global, stream, &messages).await;
-        state.show(messages).await?;
+        for part in types::by_incarnation(&unpack(message)) {
+            state.lines.types.fetch_missing(global, stream, part).await;
+            state.show(part).await?;
+        }
     }
     Ok(())
 }

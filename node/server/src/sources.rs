@@ -65,7 +65,7 @@ use pgcapture_engine::{
     },
     codes,
     log::backend::LogBackend,
-    slot::{fence::ClusterId, mark::SlotMark, wal_guard::WalGuard},
+    slot::{fence::ClusterId, history::History, mark::SlotMark, wal_guard::WalGuard},
 };
 use tokio::{sync::watch, time::timeout};
 use tokio_util::sync::CancellationToken;
@@ -217,6 +217,13 @@ impl Sources {
     pub fn get(&self, name: &str) -> Result<Source, SourceError> {
         let state = Arc::clone(&self.consensus.state().borrow());
         Ok(state.source(name)?.clone())
+    }
+
+    /// Like [`Self::get`], with the source's incarnation in the same cluster state.
+    pub(crate) fn with_incarnation(&self, name: &str) -> Result<(Source, u16), SourceError> {
+        let state = Arc::clone(&self.consensus.state().borrow());
+        let incarnation = state.history(name).map_or(0, History::incarnation);
+        Ok((state.source(name)?.clone(), incarnation))
     }
 
     /// Returns all sources with their settings.

@@ -21,10 +21,11 @@ use super::{
     facts::table_name,
     replica::connect,
     session::{IDENTITY, check_history, identity, unreachable},
+    source_catalog::is_recorded,
 };
 use crate::postgres::{Connection, PgError, Row, catalog::is_key};
 
-/// How often to check whether a new replica has its copy of the source's catalog.
+/// How often to check whether a replica has a current copy of the source's catalog.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Describes the rows that belong in partition `h`. A default partition depends on its siblings.
@@ -107,8 +108,11 @@ impl Replica {
     pub async fn plan(&self, names: &[String]) -> Result<TablePlan, ReadError> {
         let options = self.options();
         let mut catalog = Catalog::open(options).await?;
-        let plan = catalog.plan(names).await;
-        plan.map_err(|source| unreachable(options, source))
+        let plan = async {
+            let position = catalog.begin().await?;
+            catalog.plan(names, position).await
+        };
+        plan.await.map_err(|source| unreachable(options, source))
     }
 }
 
@@ -125,25 +129,45 @@ impl<'a> Catalog<'a> {
         let row = connection.query_one(IDENTITY, &[]).await.map_err(failed)?;
         identity(&row, connection.server_version(), options)?;
         check_history(options).await?;
-        let mut catalog = Self {
+        Ok(Self {
             connection,
             options,
-        };
-        if options.has_source_catalog() {
-            catalog.wait_for_source_catalog().await.map_err(failed)?;
-        }
-        let lock_timeout = options.limits.lock_timeout.as_millis().max(1);
+        })
+    }
+
+    /// Starts the transaction, and returns its position.
+    ///
+    /// A logical replica must have a copy of the source's catalog for that position. The node writes the copy
+    /// concurrently with the initial copy and with the applier, so it can be slightly late.
+    async fn begin(&mut self) -> Result<PlanPosition, PgError> {
+        let deadline = Instant::now() + self.options.limits.catch_up_timeout;
+        let lock_timeout = self.options.limits.lock_timeout.as_millis().max(1);
         let begin = format!(
             "SET statement_timeout = 0; SET lock_timeout = {lock_timeout}; \
              SET search_path = ''; BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
         );
-        let started = catalog.connection.batch_execute(&begin).await;
-        started.map_err(failed)?;
-        Ok(catalog)
+        loop {
+            self.connection.batch_execute(&begin).await?;
+            let position = self.position().await?;
+            if !self.options.has_source_catalog()
+                || is_recorded(&mut self.connection, position.at.incarnation()).await?
+            {
+                return Ok(position);
+            }
+            if Instant::now() >= deadline {
+                let what = "pgcapture.source_catalog is missing or outdated; see the node's log for the reason";
+                return Err(unusable_replica(what.to_owned()));
+            }
+            self.connection.batch_execute("ROLLBACK").await?;
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
-    async fn plan(&mut self, names: &[String]) -> Result<TablePlan, PgError> {
-        let position = self.position().await?;
+    async fn plan(
+        &mut self,
+        names: &[String],
+        position: PlanPosition,
+    ) -> Result<TablePlan, PgError> {
         let candidates = self.candidates().await?;
         let mut chosen = Vec::new();
         let mut problems = self.unreplicated_tables(names).await?;
@@ -241,22 +265,6 @@ impl<'a> Catalog<'a> {
             candidates.retain(|it| applied.published.has(&it.label));
         }
         Ok(candidates)
-    }
-
-    /// The catalog copy is written concurrently with the initial copy, which may finish slightly
-    /// earlier.
-    async fn wait_for_source_catalog(&mut self) -> Result<(), PgError> {
-        let deadline = Instant::now() + self.options.limits.catch_up_timeout;
-        let exists = "SELECT to_regclass('pgcapture.source_catalog') IS NOT NULL";
-        while !self.connection.query_value::<bool>(exists, &[]).await? {
-            if Instant::now() >= deadline {
-                let what =
-                    "pgcapture.source_catalog does not exist; see the node's log for the reason";
-                return Err(unusable_replica(what.to_owned()));
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
     }
 
     /// Reports the requested published tables that this logical replica does not hold. A pattern

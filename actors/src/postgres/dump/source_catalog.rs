@@ -4,7 +4,8 @@
 //! Dump rows must look like the changes around them, and a dump never queries the source. A replica
 //! has no publication, and its user-defined types have different OIDs. The node therefore records
 //! each published table with its omitted columns (kind `table`, or `other` if the replica does not
-//! hold it), and the source's OID of each type (kind `type`).
+//! hold it), the source's OID of each type (kind `type`), and the source's incarnation at that time
+//! (kind `incarnation`), because a switchover changes those OIDs.
 
 use pgcapture_engine::tables::pattern::TablePattern;
 
@@ -31,15 +32,17 @@ const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.source_catalog \
 #[derive(Debug)]
 pub struct SourceCatalog {
     source: Connection,
+    incarnation: u16,
     fingerprint: Option<String>,
 }
 
 impl SourceCatalog {
-    /// Connects to the source.
-    pub async fn open(source: &Config) -> Result<Self, PgError> {
+    /// Connects to the database that the source has in `incarnation`.
+    pub async fn open(source: &Config, incarnation: u16) -> Result<Self, PgError> {
         let source = connect(source).await?;
         Ok(Self {
             source,
+            incarnation,
             fingerprint: None,
         })
     }
@@ -75,14 +78,15 @@ impl SourceCatalog {
         let sql = catalog_sql(self.source.server_version());
         let rows = self.source.query(&sql, &[&publication]).await?;
         let values = rows.iter().map(|row| values(row, held));
-        let values = values.collect::<Result<Vec<_>, _>>()?;
-        let insert = match values.is_empty() {
-            true => String::new(),
-            false => format!(
-                "INSERT INTO pgcapture.source_catalog VALUES {} ON CONFLICT DO NOTHING",
-                values.join(",")
-            ),
-        };
+        let mut values = values.collect::<Result<Vec<_>, _>>()?;
+        values.push(format!(
+            "('incarnation','','','{}','{{}}')",
+            self.incarnation
+        ));
+        let insert = format!(
+            "INSERT INTO pgcapture.source_catalog VALUES {} ON CONFLICT DO NOTHING",
+            values.join(",")
+        );
         // One simple query runs as one transaction. Use the replica role, as an applier does, so
         // that no event trigger records it.
         let grant = grant_to_owner_sql(&["source_catalog"]);
@@ -93,6 +97,21 @@ impl SourceCatalog {
         self.fingerprint = mark;
         Ok(true)
     }
+}
+
+/// Returns whether a replica's snapshot has a copy that was recorded in `incarnation` or later. Release 0.2 records no
+/// incarnation, and its copy is accepted.
+pub(super) async fn is_recorded(
+    replica: &mut Connection,
+    incarnation: u16,
+) -> Result<bool, PgError> {
+    // Unlike `to_regclass`, this query uses the snapshot.
+    let exists = "SELECT EXISTS (SELECT FROM pg_catalog.pg_tables WHERE schemaname = 'pgcapture' AND tablename = 'source_catalog')";
+    let is_current = "SELECT NOT EXISTS (SELECT FROM pgcapture.source_catalog WHERE kind = 'incarnation' AND source_oid < $1)";
+    Ok(replica.query_value(exists, &[]).await?
+        && replica
+            .query_value(is_current, &[&u32::from(incarnation)])
+            .await?)
 }
 
 async fn connect(config: &Config) -> Result<Connection, PgError> {

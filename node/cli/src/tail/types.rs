@@ -4,6 +4,7 @@
 
 use std::{collections::HashSet, time::Duration};
 
+use pgcapture_engine::lsn::Lsn;
 use pgcapture_proto::{
     admin::v1::{ExplainOidsRequest, ExplainOidsResponse, Reference},
     pgcapture::{CaptureMessage, Change, Field, field},
@@ -32,16 +33,40 @@ pub(super) struct TypeCache {
     unknown: HashSet<u32>,
     /// Time of the last failed lookup.
     failed_at: Option<Instant>,
+    /// The source's incarnation that the cache describes. A switchover starts another, with other OIDs.
+    incarnation: u16,
+}
+
+fn lsn(message: &CaptureMessage) -> Option<Lsn> {
+    message.checkpoint.as_ref().map(|it| Lsn(it.lsn))
+}
+
+/// Splits `messages` where the meaning of OIDs can change.
+pub(super) fn by_incarnation(
+    messages: &[CaptureMessage],
+) -> impl Iterator<Item = &[CaptureMessage]> {
+    let incarnation = |message: &CaptureMessage| lsn(message).map(Lsn::incarnation);
+    messages.chunk_by(move |a, b| incarnation(a) == incarnation(b))
 }
 
 impl TypeCache {
-    /// Fetches the types and names that `messages` need and that are not cached.
+    /// Fetches the types and names that `messages` need and that are not cached. They must be from one incarnation.
     pub(super) async fn fetch_missing(
         &mut self,
         global: &Global,
         stream: &str,
         messages: &[CaptureMessage],
     ) {
+        let lsn = messages.first().and_then(lsn);
+        if let Some(incarnation) = lsn
+            .map(Lsn::incarnation)
+            .filter(|it| *it != self.incarnation)
+        {
+            *self = Self {
+                incarnation,
+                ..Self::default()
+            };
+        }
         let mut needed = (HashSet::new(), HashSet::new());
         for change in messages.iter().filter_map(|it| it.change.as_ref()) {
             self.need(change, &mut needed);
@@ -59,6 +84,7 @@ impl TypeCache {
         let request = ExplainOidsRequest {
             stream: stream.to_owned(),
             references: references.collect(),
+            lsn: lsn.map(|it| it.0),
         };
         let response = match connect::admin(global).await {
             Ok(mut admin) => admin.explain_oids(request).await,

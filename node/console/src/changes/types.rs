@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pgcapture_engine::lsn::Lsn;
 use pgcapture_proto::{admin::v1::ExplainOidsRequest, pgcapture::Change};
 use pgcapture_values::Types;
 
@@ -14,16 +15,17 @@ use crate::grpc::Api;
 /// The first OID of user-defined objects.
 const FIRST_NORMAL_OID: u32 = 16_384;
 
-/// The cache is cleared when it grows beyond this number of streams.
-const STREAMS_MAX: usize = 16;
+/// The cache is cleared when it grows beyond this number of entries.
+const ENTRIES_MAX: usize = 16;
 
 /// The types of a stream are looked up at most this often.
 const FRESH_FOR: Duration = Duration::from_secs(30);
-/// Known types are looked up again after this time, because a switchover gives their OIDs to other types.
-const AGE_MAX: Duration = Duration::from_mins(1);
+
+/// A stream and an incarnation of its source. A switchover starts another incarnation, with other OIDs.
+type Key = (String, u16);
 
 #[derive(Debug, Default)]
-pub(super) struct TypeCache(Mutex<BTreeMap<String, (Arc<Types>, Instant)>>);
+pub(super) struct TypeCache(Mutex<BTreeMap<Key, (Arc<Types>, Instant)>>);
 
 pub(super) fn lacks_type(types: &Types, change: &Change) -> bool {
     let mut fields = change.new.iter().chain(&change.old);
@@ -31,18 +33,20 @@ pub(super) fn lacks_type(types: &Types, change: &Change) -> bool {
 }
 
 impl TypeCache {
-    /// Returns the types that `change` needs. Values of a type that cannot be looked up are shown as
+    /// Returns the types that the change at `lsn` needs. Values of a type that cannot be looked up are shown as
     /// bytes.
-    pub(super) async fn get(&self, api: &Api, stream: &str, change: &Change) -> Arc<Types> {
+    pub(super) async fn get(
+        &self,
+        api: &Api,
+        stream: &str,
+        lsn: Lsn,
+        change: &Change,
+    ) -> Arc<Types> {
         let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let cached = lock().get(stream).cloned();
+        let key = (stream.to_owned(), lsn.incarnation());
+        let cached = lock().get(&key).cloned();
         let is_usable = |(types, at): &(Arc<Types>, Instant)| {
-            at.elapsed()
-                < if lacks_type(types, change) {
-                    FRESH_FOR
-                } else {
-                    AGE_MAX
-                }
+            !lacks_type(types, change) || at.elapsed() < FRESH_FOR
         };
         if let Some((types, _)) = cached.filter(is_usable) {
             return types;
@@ -50,6 +54,7 @@ impl TypeCache {
         let request = ExplainOidsRequest {
             stream: stream.to_owned(),
             references: Vec::new(),
+            lsn: Some(lsn.0),
         };
         let mut types = Types::default();
         match api.admin().explain_oids(request).await {
@@ -59,10 +64,10 @@ impl TypeCache {
             }
         }
         let (types, mut cache) = (Arc::new(types), lock());
-        if cache.len() >= STREAMS_MAX {
+        if cache.len() >= ENTRIES_MAX {
             cache.clear();
         }
-        cache.insert(stream.to_owned(), (Arc::clone(&types), Instant::now()));
+        cache.insert(key, (Arc::clone(&types), Instant::now()));
         types
     }
 }

@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
-use pgcapture_engine::checkpoint::Checkpoint;
+use pgcapture_engine::{checkpoint::Checkpoint, lsn::Lsn};
 use pgcapture_proto::pgcapture::{CaptureInit, CaptureMessage, CaptureRequest, capture_request};
 use pgcapture_values::{Types, guess::Guess};
 use tonic::Status;
@@ -41,6 +41,8 @@ pub(super) struct Reader<'a> {
     query: &'a Query,
     cache: &'a TypeCache,
     types: Arc<Types>,
+    /// The source's incarnation that `types` describes.
+    incarnation: u16,
     guess: Guess,
     pub(super) closest: Closest,
 }
@@ -53,6 +55,7 @@ impl<'a> Reader<'a> {
             query,
             cache,
             types: Arc::default(),
+            incarnation: 0,
             guess: Guess::default(),
             closest: Closest::default(),
         }
@@ -107,8 +110,15 @@ impl<'a> Reader<'a> {
         let Some(change) = &message.change else {
             return Row::of_event(message);
         };
+        let lsn = Lsn(message.checkpoint.as_ref().map_or(0, |it| it.lsn));
+        if lsn.incarnation() != self.incarnation {
+            (self.types, self.incarnation) = (Arc::default(), lsn.incarnation());
+        }
         if lacks_type(&self.types, change) {
-            self.types = self.cache.get(self.api, &self.query.stream, change).await;
+            self.types = self
+                .cache
+                .get(self.api, &self.query.stream, lsn, change)
+                .await;
         }
         if self.closest != Closest::Columns {
             let unknown = self.query.unknown_column(change);

@@ -74,6 +74,7 @@ pub(super) struct Context {
     pub(super) peers: Peers,
     pub(super) logs: Arc<Logs>,
     pub(super) sources: Arc<Sources>,
+    pub(super) metadata: Arc<SourceMetadata>,
     pub(super) replicas: Arc<Replicas>,
     pub(super) followers: Arc<Followers>,
     pub(super) upgrades: Arc<Upgrades>,
@@ -123,8 +124,7 @@ impl Context {
         let operations = TaskTracker::new();
         let registry = Registry::new(config, &consensus, &sources, &operations);
         let routes = routes(bootstrap, &logs);
-        let rows = replicas::reader(config, Arc::clone(&consensus), routes.clone());
-        let rows: Arc<dyn RowReader> = Arc::new(rows);
+        let rows = row_reader(config, &consensus, &routes);
         let (others, dumps) = dumps(bootstrap, &consensus, &rows, &memory);
         let ranges = ranges(bootstrap, &dumps, leader.clone(), &memory);
         sources.set_routes(routes.clone());
@@ -138,7 +138,7 @@ impl Context {
             consensus: Arc::clone(&consensus),
             cursors: Arc::new(raft.clone()),
             sources: Arc::clone(&sources),
-            metadata,
+            metadata: Arc::clone(&metadata),
             gateway: gateway.clone(),
             owners: owners.clone(),
             dumps: dumps.clone(),
@@ -162,6 +162,7 @@ impl Context {
             peers: peers.clone(),
             logs,
             sources,
+            metadata,
             replicas: Arc::clone(&registry.replicas),
             followers,
             upgrades: Arc::new(upgrades),
@@ -280,6 +281,18 @@ fn routes(bootstrap: &Bootstrap, logs: &Arc<Logs>) -> Routes {
         peers: bootstrap.peer_channels.clone(),
         consensus: Some(Arc::new(raft.clone())),
     })
+}
+
+fn row_reader(
+    config: &Config,
+    consensus: &Arc<dyn Consensus>,
+    routes: &Routes,
+) -> Arc<dyn RowReader> {
+    Arc::new(replicas::reader(
+        config,
+        Arc::clone(consensus),
+        routes.clone(),
+    ))
 }
 
 fn metadata(config: &Config, raft: &RaftConsensus, sources: &Arc<Sources>) -> Arc<SourceMetadata> {

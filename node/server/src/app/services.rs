@@ -49,6 +49,7 @@ impl Context {
             events: self.events.clone(),
             owners: self.owners.clone(),
             sources: Arc::clone(&self.sources),
+            metadata: Arc::clone(&self.metadata),
             upgrades: Arc::clone(&self.upgrades),
             sinks: Arc::clone(&self.sinks),
             logs: Arc::clone(&self.logs),

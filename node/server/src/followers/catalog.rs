@@ -54,14 +54,16 @@ async fn poll_until_error(
     let replica = secrets.connection_of(follower)?;
     let held = patterns(follower);
     loop {
-        let source = sources.get(&follower.source)?;
-        let mut catalog = SourceCatalog::open(&sources.connection_of(&source)?).await?;
-        while sources.get(&follower.source)? == source {
+        let polled = sources.with_incarnation(&follower.source)?;
+        let (source, incarnation) = &polled;
+        let mut catalog =
+            SourceCatalog::open(&sources.connection_of(source)?, *incarnation).await?;
+        while sources.with_incarnation(&follower.source)? == polled {
             let started = Instant::now();
             let poll = async {
                 let is_captured = catalog.captures_ddl(&source.publication).await?;
                 // After a switchover, the response may be about the other database.
-                if sources.get(&follower.source)? == source {
+                if sources.get(&follower.source)? == *source {
                     sources
                         .observe_ddl_capture(&follower.name, is_captured)
                         .await?;

@@ -29,8 +29,9 @@ use pgcapture_cluster::{
     owners::SubscriptionOwners,
     resolver::{subscription_of, uri_of},
 };
-use pgcapture_engine::cluster::{
-    PROTOCOL_JOB_SPECS, PROTOCOL_LOGICAL_REPLICAS, PROTOCOL_READER_MODE,
+use pgcapture_engine::{
+    cluster::{PROTOCOL_JOB_SPECS, PROTOCOL_LOGICAL_REPLICAS, PROTOCOL_READER_MODE},
+    lsn::Lsn,
 };
 use pgcapture_proto::admin::v1::{
     AddSourceRequest, ChangeSourceRequest, ChangeSourceResponse, Consumer, ExplainOidsRequest,
@@ -58,6 +59,7 @@ use super::{
 };
 use crate::{
     events::Events,
+    metadata::SourceMetadata,
     sinks::{Sinks, check_not_reserved},
     sources::{FIRST_STATUS_TIMEOUT, SourceError, Sources},
     upgrades::Upgrades,
@@ -95,6 +97,7 @@ pub struct AdminService {
     /// Subscription ownership.
     pub owners: SubscriptionOwners,
     pub sources: Arc<Sources>,
+    pub(crate) metadata: Arc<SourceMetadata>,
     /// Removes a source's upgrade and logical replicas when the source is removed.
     pub upgrades: Arc<Upgrades>,
     /// Removes a source's sinks when the source is removed.
@@ -503,7 +506,14 @@ impl Admin for AdminService {
         }
         let request = request.into_inner();
         let source = consumers::known_stream(&self.forward.state(), &request.stream)?.clone();
-        let explained = types::explain(&self.sources, &source, &request.references).await?;
+        let database = match request.lsn {
+            Some(lsn) => self.metadata.origin(&source.name, Lsn(lsn).incarnation())?,
+            None => Some(self.sources.connection_of(&source)?),
+        };
+        let explained = match database {
+            Some(config) => types::explain(&config, &request.references).await?,
+            None => ExplainOidsResponse::default(),
+        };
         Ok(Response::new(explained))
     }
 
