@@ -151,7 +151,12 @@ impl Schemas {
             Rows::Dump(rows) if rows.rows_before == 0 => self.tracker.repeat(&rows.origin.table),
             Rows::Dump(_) | Rows::Part(_) => {}
         }
-        let changes = changes(rows.payloads());
+        let payloads = rows.payloads();
+        // A gap may hide statements, so the tracked schemas are outdated after it.
+        let mut gap = payloads
+            .iter()
+            .rposition(|it| it.first() == Some(&EntryKind::Gap.tag()));
+        let changes = changes(payloads);
         let mut catalog = Catalog::new();
         let mut additions = Vec::new();
         let mut parser = ChangeParser::default();
@@ -159,7 +164,8 @@ impl Schemas {
             let incarnation = rows
                 .position(*index)
                 .map_or(self.incarnation, Lsn::incarnation);
-            if mem::replace(&mut self.incarnation, incarnation) != incarnation {
+            let follows_gap = gap.take_if(|gap| *gap < *index).is_some();
+            if mem::replace(&mut self.incarnation, incarnation) != incarnation || follows_gap {
                 (self.tracker, catalog, parser) = Default::default();
             }
             let encoded = entry.inner().map_err(malformed)?;
@@ -188,6 +194,9 @@ impl Schemas {
                     keeps_payload,
                 });
             }
+        }
+        if gap.is_some() {
+            self.tracker = SchemaTracker::default();
         }
         Ok(additions)
     }

@@ -198,3 +198,27 @@ async fn without_ddl_capture_a_schema_follows_the_rows() -> Result<()> {
     assert!(plain.take().await?.change.is_some());
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn schemas_are_read_again_after_a_gap() -> Result<()> {
+    let harness = Harness::of(PROGRAM, "CREATE TABLE t (id int PRIMARY KEY, v text)").await?;
+    let (server, node) = (&harness.server, &harness.node);
+    let mut consumer = join(&harness, "shop/olap", &["Gaps"]).await?;
+    after(&harness, &mut consumer, "INSERT INTO t VALUES (1)").await?;
+    node.run("source pause shop").await?;
+    server
+        .until("SELECT active FROM pg_replication_slots", "f")
+        .await?;
+    server
+        .sql("SELECT pg_drop_replication_slot('shop_pgcapture')")
+        .await?;
+    server.sql("ALTER TABLE t DROP v, ADD v text").await?;
+    node.run("source resume shop --accept-gap").await?;
+    node.until_state("shop", "following").await?;
+    let mut row = after(&harness, &mut consumer, "INSERT INTO t VALUES (2)").await?;
+    while row.gap.is_some() {
+        row = consumer.take().await?;
+    }
+    assert_eq!(numbers(only_schema(&row)), [("id", 1), ("v", 3)]);
+    Ok(())
+}

@@ -32,7 +32,7 @@ use super::{
     former_rules,
     frames::{Delivery, Message},
     mapping::{Growth, HashKey, Mapped, Mapping},
-    progress::{Moved, Request},
+    progress::{DETACHED, Moved, Request},
     rules::Rules,
     settings::{OnTruncate, Settings},
     table::Table,
@@ -376,10 +376,15 @@ impl Collector {
         }
         if let Some(change) = change.filter(|_| is_new) {
             let is_delete = change.operation == relations::Operation::Delete;
+            let is_same_table = scan.mapping.is_some();
             let (mapping, is_new_mapping) = match scan.mapping.take() {
                 Some(same) => (same, false),
                 None => self.mapping((change.schema, change.table), is_delete)?,
             };
+            // The rename of a label may have been lost in a gap.
+            if message.dump_position.is_some() && !is_same_table {
+                mapping.check_labels()?;
+            }
             let mapped = mapping.apply(change, message.dump_position.is_some(), self.growth_max());
             let (mapped, growth) = mapped.map_err(|_| malformed())?;
             self.note_table(&mapping, is_new_mapping);
@@ -631,9 +636,12 @@ impl Collector {
             let after = message.ack.checkpoint.lsn;
             let former_name = former_name(schema).or(known_name.filter(|it| *it != name));
             let is_moved = former_name.is_some() || difference == Difference::Replaced;
-            if let Some(request) = self.request_for(schema, &name, difference, after) {
-                self.open.work.requests.push(request);
-            } else if is_moved || (is_statement && difference == Difference::New) {
+            let request = self.request_for(schema, &name, difference, after);
+            let may_be_moved =
+                request.is_none() && (is_moved || (is_statement && difference == Difference::New));
+            self.open.work.requests.extend(request);
+            // A request that waits under the former name must also hold the new request.
+            if may_be_moved || former_name.is_some() {
                 self.open.work.moved.push(Moved {
                     name,
                     oid: schema.oid,
@@ -679,10 +687,9 @@ impl Collector {
         } else if self.tables.has_lost_type(schema) {
             "values are written in binary format, because the source no longer has their type"
         } else if schema.lost_partition {
-            // Old partitions are often removed from the source while the target should keep them.
             return Some(Request {
                 table: Some(name.clone()),
-                reason: "a partition was detached, and the target still has its rows".to_owned(),
+                reason: DETACHED.to_owned(),
                 after,
                 is_approved: false,
             });

@@ -137,6 +137,18 @@ impl Mapping {
             relations::Operation::Insert => (Operation::Insert, self.new_cells(change, &old)?),
             relations::Operation::Update => (Operation::Update, self.new_cells(change, &old)?),
         };
+        let is_incomplete = change.is_incomplete_insert();
+        self.map(operation, (new, old), is_incomplete, growth_max)
+    }
+
+    #[inline]
+    fn map(
+        &self,
+        operation: Operation,
+        (new, old): (Cells, Cells),
+        is_incomplete: bool,
+        growth_max: usize,
+    ) -> Result<(Mapped, usize), MalformedBatch> {
         let of_column = |index: &usize| {
             self.growth(&new, *index)
                 .saturating_add(self.growth(&old, *index))
@@ -147,6 +159,11 @@ impl Mapping {
             .map(of_column)
             .fold(0, usize::saturating_add);
         if growth > growth_max {
+            // The new values of a row that is outside the filter must not become a dead letter.
+            if operation == Operation::Update && self.matches(&new) == Some(false) {
+                let cells = (Cells::default(), self.former_row(&new, old));
+                return self.map(Operation::Delete, cells, false, growth_max);
+            }
             let largest = self.growing.iter().max_by_key(|index| of_column(index));
             let column = largest.and_then(|index| self.source.columns.get(*index));
             let growth = Growth {
@@ -169,13 +186,15 @@ impl Mapping {
             Operation::Update => self.update(new, old),
             Operation::Delete => match self.matches(&old) {
                 Some(false) => Mapped::Nothing,
+                // The row may never have been in the filter.
+                None if !self.source.key.is_empty() => {
+                    Mapped::One(self.row(operation, new, self.key_only(&old)))
+                }
                 Some(true) | None => Mapped::One(self.row(operation, new, old)),
             },
             Operation::Insert | Operation::Read => match self.matches(&new) {
                 Some(true) => match self.row(operation, new, Cells::default()) {
-                    row if change.is_incomplete_insert() && row.new.has_absent() => {
-                        Mapped::Incomplete(None, row)
-                    }
+                    row if is_incomplete && row.new.has_absent() => Mapped::Incomplete(None, row),
                     row => Mapped::One(row),
                 },
                 Some(false) => Mapped::Nothing,
@@ -253,11 +272,7 @@ impl Mapping {
             (None, _) => return Mapped::Undecided(self.row(Operation::Update, new, old)),
             (Some(false), Some(false)) => return Mapped::Nothing,
             (Some(false), _) => {
-                let old = if old.is_empty() {
-                    self.key_only(&new)
-                } else {
-                    old
-                };
+                let old = self.former_row(&new, old);
                 return Mapped::One(self.row(Operation::Delete, Cells::default(), old));
             }
             (Some(true), Some(false)) => (None, self.row(Operation::Insert, new, Cells::default())),
@@ -276,6 +291,15 @@ impl Mapping {
         match delete {
             Some(delete) => Mapped::KeyChange([delete, row]),
             None => Mapped::One(row),
+        }
+    }
+
+    /// Returns the old row of an update, or its key if PostgreSQL has omitted the row.
+    fn former_row(&self, new: &Cells, old: Cells) -> Cells {
+        if old.is_empty() {
+            self.key_only(new)
+        } else {
+            old
         }
     }
 
@@ -336,7 +360,8 @@ impl Mapping {
         }
         // The old row omits NULLs. The schema cannot prove that it is whole: the catalog may be newer
         // than the row, and a partition does not inherit REPLICA IDENTITY FULL.
-        let is_whole = change.old.iter().any(|field| !field.is_key);
+        let is_whole = change.old.iter().any(|field| !field.is_key)
+            || (self.source.has_full_identity && repeats_key(change));
         let missing = match is_whole || self.source.key.is_empty() {
             true => Cell::Null,
             false => Cell::Absent,
@@ -382,6 +407,24 @@ impl Mapping {
         }
         projected.finish()
     }
+}
+
+/// Returns whether an update has an old row although its key is unchanged and too short to be TOASTed. PostgreSQL sends that only
+/// under `REPLICA IDENTITY FULL`.
+fn repeats_key(change: &Change<'_>) -> bool {
+    const INLINE_BYTES_MAX: usize = 16;
+    let is_repeated = |old: &Field<'_>| match old.value {
+        change::Value::Binary(bytes) | change::Value::Text(bytes)
+            if bytes.len() <= INLINE_BYTES_MAX =>
+        {
+            change
+                .new
+                .iter()
+                .any(|it| it.name == old.name && it.value == old.value)
+        }
+        change::Value::Null | change::Value::Binary(_) | change::Value::Text(_) => false,
+    };
+    change.operation == relations::Operation::Update && change.old.iter().all(is_repeated)
 }
 
 /// Makes the cells at some indexes absent. A row that does not exist stays empty.
@@ -488,7 +531,14 @@ fn masked_column(column: &Column, mask: Option<&Mask>, hash_key: Option<&HashKey
         Some(Mask::Hash) => {
             let existing = column.existing_rows_value.as_ref();
             let mask = format!("hash {} {}", column.type_oid, column.type_modifier);
-            as_text(mask, existing.and_then(|text| hash(hash_key, text)))
+            match existing {
+                // The sink would hash another text than PostgreSQL's, so the column has an unknown default.
+                Some(_) if !column.has_portable_text() => Column {
+                    default_expression: Some("NULL::text".to_owned()),
+                    ..as_text(mask, None)
+                },
+                _ => as_text(mask, existing.and_then(|text| hash(hash_key, text))),
+            }
         }
     }
 }

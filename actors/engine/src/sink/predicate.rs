@@ -71,14 +71,22 @@ impl Predicate {
 
     /// Returns whether `test` holds for any column in the condition.
     pub(super) fn names_any(&self, test: impl Fn(&str) -> bool) -> bool {
+        self.any(|name, _| test(name))
+    }
+
+    /// Returns whether the condition has this text as a constant.
+    pub(super) fn has_text(&self, text: &str) -> bool {
+        self.any(|_, literal| matches!(literal, Some(Literal::Text(it)) if it == text))
+    }
+
+    fn any(&self, test: impl Fn(&str, Option<&Literal>) -> bool) -> bool {
         let mut pending = vec![&self.0];
         while let Some(condition) = pending.pop() {
             match condition {
                 Condition::And(parts) => pending.extend(parts),
                 Condition::Not(inner) => pending.push(inner),
-                Condition::IsNull(name) | Condition::Compare(name, ..) if test(name) => {
-                    return true;
-                }
+                Condition::IsNull(name) if test(name, None) => return true,
+                Condition::Compare(name, _, literal) if test(name, Some(literal)) => return true,
                 Condition::IsNull(_) | Condition::Compare(..) => {}
             }
         }

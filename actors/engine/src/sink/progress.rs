@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::{event::Event, settings::Settings};
+use super::{event::Event, rules::Rules, settings::Settings};
 use crate::{
     apply::{
         effects::StaleTable,
@@ -46,6 +46,9 @@ const REASON_CHARS_MAX: usize = 200;
 /// or a copy of a table whose values are masked.
 const MAY_LEAK: &str =
     "the table has rows under a new name, and no column rule or filter of the sink matches it";
+
+/// Another such reason. Old partitions are often removed from the source while the target should keep them.
+pub(super) const DETACHED: &str = "a partition was detached, and the target still has its rows";
 
 const MOVED: &str = "the table was renamed or replaced while a resync was pending";
 
@@ -112,17 +115,26 @@ impl Request {
         }
     }
 
-    fn may_leak(&self) -> bool {
-        !self.is_approved && self.reason == MAY_LEAK
+    /// Returns whether automatic requests that cover this one must wait too.
+    fn is_held(&self) -> bool {
+        self.hold().is_some()
+    }
+
+    fn hold(&self) -> Option<&'static str> {
+        let mut holds = [MAY_LEAK, DETACHED].into_iter();
+        holds.find(|it| !self.is_approved && self.reason.starts_with(it))
     }
 
     /// Takes the place of an older request that this one covers.
     fn absorb(&mut self, older: Self) {
         self.after = self.after.max(older.after);
-        // The approval of one table must not start the dump of another that may lack its masks.
-        self.is_approved |= older.is_approved && (older.table == self.table || !self.may_leak());
+        // The approval of one table must not start the dump of another that is held.
+        self.is_approved |= older.is_approved && (older.table == self.table || !self.is_held());
+        // Of two holds, the longer reason also names the requests that wait with it.
+        let keeps_hold =
+            older.is_held() && (!self.is_held() || older.reason.len() > self.reason.len());
         // A later verification would remove a request with the reason `DIFFERS`.
-        if self.reason == DIFFERS || (older.may_leak() && !self.is_approved) {
+        if self.reason == DIFFERS || (keeps_hold && !self.is_approved) {
             self.reason = older.reason;
         }
     }
@@ -277,7 +289,7 @@ impl Progress {
     #[must_use]
     pub fn is_pending(&self, table: &TableName, reason: &str) -> bool {
         let mut covering = self.requests.values().filter(|it| it.covers(Some(table)));
-        covering.any(|it| it.is_approved || it.reason == reason || it.may_leak())
+        covering.any(|it| it.is_approved || it.reason == reason || it.is_held())
     }
 
     /// Returns a request that lists a table as stale without starting a dump. Returns `None` if a
@@ -334,16 +346,63 @@ impl Progress {
     #[must_use]
     pub fn add_automatic(&self, mut requests: Vec<Request>, nonce: u64) -> OptionChanges {
         let known = self.requests.values().chain(&requests);
-        let held: Vec<_> = known.filter(|it| it.may_leak()).cloned().collect();
+        let held: Vec<_> = known.filter(|it| it.is_held()).cloned().collect();
+        self.hold(&mut requests, &held);
+        self.add(requests, nonce)
+    }
+
+    /// Makes those of `requests` wait that would dump a table of `held`.
+    fn hold(&self, requests: &mut [Request], held: &[Request]) {
         let may_merge = self.requests.len() + requests.len() > REQUESTS_MAX;
-        for request in &mut requests {
+        for request in requests {
             let table = request.table.as_ref().filter(|_| !may_merge);
-            if held.iter().any(|it| table.is_none() || it.covers(table)) {
-                MAY_LEAK.clone_into(&mut request.reason);
+            let holds = held.iter().filter(|it| table.is_none() || it.covers(table));
+            let hold = holds
+                .filter_map(Request::hold)
+                .max_by_key(|it| *it == MAY_LEAK);
+            if let Some(hold) = hold.filter(|it| request.hold() != Some(it)) {
+                // The operator must not dismiss a gap in the belief that it is only a detached partition.
+                request.reason = format!("{hold}; also, {}", request.reason);
                 request.is_approved = false;
             }
         }
-        self.add(requests, nonce)
+    }
+
+    /// Returns the held requests that still hold when the sink's rules become `rules`.
+    fn held_under(&self, rules: &Rules) -> Vec<Request> {
+        let has_rule = |it: &Request| it.table.as_ref().is_some_and(|it| !rules.is_exempt(it));
+        let held = self.requests.values().filter(|it| it.is_held());
+        held.filter(|it| it.reason.contains(DETACHED) || !has_rule(it))
+            .cloned()
+            .collect()
+    }
+
+    /// Returns whether the resync of `tables` for the new `rules` would wait for `sink resync`. `None` stands for all tables.
+    #[must_use]
+    pub fn holds_any(&self, tables: &[Option<TableName>], rules: &Rules) -> bool {
+        let held = self.held_under(rules);
+        tables.iter().any(|table| {
+            held.iter()
+                .any(|it| table.is_none() || it.covers(table.as_ref()))
+        })
+    }
+
+    /// Returns the changes that add the `requests` for the new `rules`, and make a running resync start again.
+    ///
+    /// Its dump began under other rules. At its end, the sink would empty a table whose rows the new
+    /// rules have excluded from the dump.
+    #[must_use]
+    pub fn restart_with(
+        &self,
+        mut requests: Vec<Request>,
+        rules: &Rules,
+        nonce: u64,
+    ) -> OptionChanges {
+        self.hold(&mut requests, &self.held_under(rules));
+        let all = self.requests.values().cloned().chain(requests);
+        let mut changes = self.dismiss();
+        changes.extend(Self::default().add(all.collect(), nonce));
+        changes
     }
 
     /// Returns the changes that add requests. Each replaces the unclaimed requests that it covers.
@@ -389,15 +448,15 @@ impl Progress {
             let affects_requests = !self.requests.is_empty()
                 && (table.is_certain
                     || heaps.any(|it| (it.label == table.name) != (it.oid == table.oid)));
-            let may_leak = self
+            let hold = self
                 .requests
                 .values()
-                .any(|it| it.may_leak() && it.covers(former));
+                .find(|it| it.is_held() && it.covers(former));
             (was_missing || affects_requests).then(|| Request {
                 table: Some(table.name),
-                reason: if may_leak { MAY_LEAK } else { MOVED }.to_owned(),
+                reason: hold.map_or(MOVED, |it| &it.reason).to_owned(),
                 after,
-                is_approved: (was_missing || is_resyncing) && !may_leak,
+                is_approved: (was_missing || is_resyncing) && hold.is_none(),
             })
         });
         requests.collect()

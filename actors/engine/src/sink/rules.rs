@@ -89,8 +89,8 @@ impl Rules {
         self.patterns().skip(self.tables.len())
     }
 
-    /// Returns whether a table has fewer column rules or filters under the name `new`, or a column that
-    /// is no longer hidden. If the former schema is unknown, it can be the schema of any rule.
+    /// Returns whether a table has fewer column rules or filters under the name `new`, or loses one
+    /// of them. If the former schema is unknown, it can be the schema of any rule.
     pub(super) fn is_escaped(&self, former: &TableName, new: &TableName) -> bool {
         let count = |name: &TableName| {
             self.restrictions()
@@ -103,8 +103,23 @@ impl Rules {
         let may_have_more = former.schema.is_empty() && self.restrictions().any(may_be_lost);
         let is_exposed =
             |it: &ColumnPattern| self.hides(former, &it.column) && !self.hides(new, &it.column);
-        count(new) < count(former) + usize::from(may_have_more)
-            || former != new && self.hidden().any(is_exposed)
+        let has_filter = |name: &TableName, wanted: &Predicate| {
+            let mut filters = self.filters.iter();
+            filters.any(|(table, it)| it == wanted && table.matches(&name.schema, &name.table))
+        };
+        let is_lost = |(_, it): &(_, Predicate)| has_filter(former, it) && !has_filter(new, it);
+        let loses_rule = || {
+            self.hidden().any(is_exposed)
+                || self.filters.iter().any(is_lost)
+                || (self.lists_columns_of(former) && !self.lists_columns_of(new))
+        };
+        count(new) < count(former) + usize::from(may_have_more) || (former != new && loses_rule())
+    }
+
+    /// Returns whether a filter has a text constant `former`, and no constant `new`.
+    pub(super) fn lacks_label(&self, former: &str, new: &str) -> bool {
+        let mut filters = self.filters.iter();
+        filters.any(|(_, it)| it.has_text(former) && !it.has_text(new))
     }
 
     fn hidden(&self) -> impl Iterator<Item = &ColumnPattern> {

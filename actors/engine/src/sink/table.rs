@@ -7,7 +7,7 @@ use pgcapture_values::{Types, Value};
 use serde::{Deserialize, Serialize};
 
 use super::cells::Cell;
-use crate::dump::TableName;
+use crate::{apply::table::FIRST_USER_OID, dump::TableName};
 
 /// OID of the type `text`.
 pub const TEXT_OID: u32 = 25;
@@ -129,6 +129,15 @@ impl Table {
 }
 
 impl Column {
+    /// Returns whether PostgreSQL's text for a value is the text that a sink writes for it. That is
+    /// uncertain for `money`, which follows a locale, and for the types of extensions.
+    #[must_use]
+    pub const fn has_portable_text(&self) -> bool {
+        const MONEY_OID: u32 = 790;
+        (self.base_type_oid != MONEY_OID && self.base_type_oid < FIRST_USER_OID)
+            || !self.enum_labels.is_empty()
+    }
+
     fn new(column: &ColumnSchema) -> Self {
         let (base_type_oid, is_array) = match column.base_type_oid {
             0 => element_type(column.type_oid).map_or((column.type_oid, false), |it| (it, true)),

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 
 use pgcapture_engine::{
-    apply::table::FIRST_USER_OID,
     lsn::PgTime,
     sink::table::{Column, Exactness, SWITCHED, Table},
 };
@@ -25,8 +24,6 @@ const REMASKED: &str =
     "a column was renamed into or out of a mask, or a hashed column's type changed";
 const RELABELLED: &str = "an enum label was renamed";
 const UNCERTAIN: &str = "the table changed, and the stream does not show exactly how";
-
-const MONEY_OID: u32 = 790;
 
 pub(super) struct Context<'a> {
     pub(super) config: &'a Config,
@@ -109,7 +106,13 @@ pub(super) fn reconcile(layouts: &[&Layout], table: &Table, context: &Context<'_
             let is_doubtful =
                 |it: &Layout| it.oid == 0 || is_foreign(it) || (is_exact && !context.trusts(it));
             let mut former = all().filter(|it| is_doubtful(it) || table.oid == 0);
+            let has_noted_oid = |it: &Layout| {
+                it.noted
+                    .as_ref()
+                    .is_some_and(|it| it.oid != 0 && it.oid == table.oid)
+            };
             let may_be_renamed = by_oid.is_some()
+                || all().any(has_noted_oid)
                 || (table.is_renamed && all().any(is_foreign))
                 || former.any(|it| has_same_columns(it, table));
             create(table, context, may_be_renamed.then_some(REPLACED))
@@ -281,12 +284,23 @@ fn note_details(stored: &Layout, table: &Table, context: &Context<'_>) -> Plan {
     }
 }
 
+/// Returns whether `table` may come after a change of the column numbers that only the catalog has shown. A resync has then
+/// filled the slots by name.
+fn may_follow_noted(stored: &Layout, table: &Table) -> bool {
+    let is_renumbered = |noted: &Column| {
+        let mut slots = stored.slots.iter().map(|it| &it.source);
+        noted.number != 0 && slots.any(|it| it.name == noted.name && it.number != noted.number)
+    };
+    let mut noted = stored.noted.iter().flat_map(|it| &it.columns);
+    noted.any(is_renumbered) && Details::of(table) != stored.details()
+}
+
 /// Plans the changes to a storage table. Columns are matched by number if `has_same_oid` is set
 /// and the stored numbers are trusted, and otherwise by name.
 fn alter(stored: &Layout, table: &Table, context: &Context<'_>, has_same_oid: bool) -> Plan {
     let is_exact = table.exactness == Exactness::Exact;
     let has_numbers = has_same_oid && stored.slots.iter().all(|it| it.source.number != 0);
-    let is_certain = has_numbers && context.trusts(stored);
+    let is_certain = has_numbers && context.trusts(stored) && !may_follow_noted(stored, table);
     let mut plan = create(table, context, None);
     let wanted = std::mem::take(&mut plan.layout.slots);
     (plan.layout.id, plan.layout.revision) = (stored.id, stored.revision);
@@ -366,13 +380,6 @@ fn change_slot(
     (slot, Some(RETYPED))
 }
 
-/// Returns whether PostgreSQL's text for a value is the text that the sink stores for it. That is
-/// uncertain for `money`, which follows a locale, and for the types of extensions.
-fn has_known_text(column: &Column, target: Type) -> bool {
-    let is_portable = column.base_type_oid != MONEY_OID && column.base_type_oid < FIRST_USER_OID;
-    is_portable || target.scalar != Scalar::Text
-}
-
 /// Returns the slot of an added column, and whether its value in existing rows is known.
 fn add_slot(
     mut slot: Slot,
@@ -384,10 +391,9 @@ fn add_slot(
     plan.layout.last_slot += 1;
     slot.id = plan.layout.last_slot;
     // The earlier entries of a log stay as they were written.
-    let text = column
-        .existing_rows_value
-        .as_ref()
-        .filter(|_| !table.key.is_empty() && has_known_text(column, slot.target));
+    let text = column.existing_rows_value.as_ref().filter(|_| {
+        !table.key.is_empty() && (column.has_portable_text() || slot.target.scalar != Scalar::Text)
+    });
     match text.and_then(|text| sql::constant(table, column, slot.target, text, years)) {
         Some(value) => {
             plan.defaults.insert(slot.id, value);

@@ -104,7 +104,7 @@ impl Sink for Writer {
                     let reason = "a ClickHouse sink stores no logical messages; set messages=false";
                     rejected.push((index, reason.to_owned()));
                 }
-                Body::Schema(table) if self.can_skip(table) => {}
+                Body::Schema(table) if self.can_skip(table) => self.follow_name(table).await?,
                 Body::Schema(table) => self.follow(table, event).await?,
                 Body::Truncate(name) => self.remove_older(name, event.version, "truncate").await?,
                 Body::DumpEnd(name) => self.end_dump(name, event.version).await?,
@@ -173,6 +173,21 @@ impl Writer {
             |it: &&Layout| it.is_log() && (it.has_oid_of(table) || it.name == table.name);
         let awaits_key = table.key.is_empty() && !self.catalog.layouts().iter().any(is_its_log);
         table.exactness == Exactness::Key || awaits_key
+    }
+
+    /// Follows only the rename in a schema that is otherwise skipped. Later statements may use either name.
+    async fn follow_name(&mut self, table: &Table) -> Result<(), SinkError> {
+        let layouts = self.catalog.layouts().into_iter();
+        let own = layouts.filter(|it| it.writer == self.config.writer.id && it.has_oid_of(table));
+        let latest = own.max_by_key(|it| it.revision);
+        let Some(stored) = latest.filter(|it| table.is_renamed && it.name != table.name) else {
+            return Ok(());
+        };
+        let layout = Layout {
+            name: table.name.clone(),
+            ..stored.clone()
+        };
+        self.store(layout, &BTreeMap::new()).await
     }
 
     /// Changes the target so that it can take the rows of a schema.

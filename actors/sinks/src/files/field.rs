@@ -51,6 +51,9 @@ pub(super) struct Field {
     pub(super) type_oid: u32,
     pub(super) scalar: Scalar,
     pub(super) is_list: bool,
+    /// See [`Column::mask`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) mask: Option<String>,
 }
 
 impl Scalar {
@@ -101,6 +104,7 @@ impl Field {
             type_oid: 0,
             scalar,
             is_list: false,
+            mask: None,
         }
     }
 }
@@ -163,6 +167,7 @@ pub(super) fn fields(table: &Table, strings: &ColumnList) -> Vec<(usize, Field)>
                 false => scalar(column),
             },
             is_list: column.is_array && !is_string,
+            mask: column.mask.clone(),
         };
         fields.push((index, field));
     }

@@ -20,6 +20,9 @@ pub(super) struct Shape {
     pub(super) incarnation: u16,
     /// The names of the key's fields, or of its columns in a JSON format. They are sorted.
     pub(super) key: Vec<String>,
+    /// The sorted numbers of the key's columns. Empty if any is unknown.
+    #[serde(default)]
+    pub(super) key_numbers: Vec<u32>,
     /// Empty unless the format is Parquet.
     pub(super) fields: Vec<Field>,
 }
@@ -37,20 +40,27 @@ impl Shape {
     pub(super) fn new(table: &Table, fields: &[(usize, Field)], before: Option<&Self>) -> Self {
         let key = fields.iter().filter(|(index, _)| table.key.contains(index));
         let mut key: Vec<_> = key.map(|(_, field)| field.name.clone()).collect();
+        let columns = table.key.iter().filter_map(|it| table.columns.get(*it));
+        let mut key_numbers: Vec<_> = columns.clone().map(|column| column.number).collect();
         if fields.is_empty() {
-            let columns = table.key.iter().filter_map(|it| table.columns.get(*it));
             key.extend(columns.map(|column| column.name.clone()));
             // A migration can drop a key and add it again.
             if let Some(before) = before.filter(|_| key.is_empty()) {
                 key.clone_from(&before.key);
+                key_numbers.clone_from(&before.key_numbers);
             }
         }
         key.sort_unstable();
+        key_numbers.sort_unstable();
+        if key_numbers.contains(&0) {
+            key_numbers.clear();
+        }
         Self {
             name: table.name.clone(),
             oid: table.oid,
             incarnation: table.incarnation,
             key,
+            key_numbers,
             fields: fields.iter().map(|(_, field)| field.clone()).collect(),
         }
     }
@@ -62,7 +72,8 @@ fn has_same_type(before: &Field, after: &Field) -> bool {
         1043 => (25, field.scalar, field.is_list),
         oid => (oid, field.scalar, field.is_list),
     };
-    values(before) == values(after)
+    let has_details = before.number != 0 && after.number != 0;
+    values(before) == values(after) && (!has_details || before.mask == after.mask)
 }
 
 /// Returns whether a field is new, or else why earlier files cannot be combined with it.
@@ -126,7 +137,8 @@ pub(super) fn transition(
             false => Transition::Stale(SWITCHED.to_owned()),
         };
     }
-    if before.oid != after.oid && before.oid != 0 && after.oid != 0 {
+    // A shape without an OID was written while the catalog had no table of this name.
+    if before.oid != after.oid && after.oid != 0 {
         return Transition::Stale("another table took its name".to_owned());
     }
     let has_other_format = before.fields.is_empty() != after.fields.is_empty();
@@ -143,7 +155,8 @@ pub(super) fn transition(
             Err(reason) => return Transition::Stale(reason),
         }
     }
-    match before.key == after.key {
+    let has_numbers = !before.key_numbers.is_empty() && !after.key_numbers.is_empty();
+    match before.key == after.key && (!has_numbers || before.key_numbers == after.key_numbers) {
         true => Transition::Compatible { added },
         false => Transition::Stale("the table has a new key".to_owned()),
     }

@@ -25,6 +25,10 @@ use super::{
 /// rdkafka's own flush and commit wait in steps of 100 ms.
 const POLL_STEP: Duration = Duration::from_millis(1);
 
+/// After this time the brokers abort a transaction. It is a third of their default limit, `transaction.max.timeout.ms`.
+/// A transaction that a crash leaves open delays no data meanwhile, because the next producer aborts it first.
+const TRANSACTION_TIMEOUT: Duration = Duration::from_mins(5);
+
 /// How long a discarded producer tries to abort its transaction.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -55,7 +59,8 @@ pub(super) struct Producer {
     /// By topic, only for those with a limit below [`BATCH_BYTES`].
     windows: HashMap<String, Window>,
     queue: Queue,
-    is_in_transaction: bool,
+    /// When the open transaction began.
+    transaction_start: Option<Instant>,
 }
 
 impl Producer {
@@ -67,7 +72,10 @@ impl Producer {
         let inner = config
             .client()
             .set("transactional.id", &id)
-            .set("transaction.timeout.ms", "60000")
+            .set(
+                "transaction.timeout.ms",
+                TRANSACTION_TIMEOUT.as_millis().to_string(),
+            )
             .set("partitioner", "murmur2_random")
             .set("compression.type", config.compression)
             .set("linger.ms", config.linger_ms.to_string())
@@ -80,7 +88,7 @@ impl Producer {
             inner: inner.map_err(|error| errors::from_creation(&error))?,
             windows: HashMap::new(),
             queue: Queue::default(),
-            is_in_transaction: false,
+            transaction_start: None,
         };
         // Without a connection, librdkafka looks for the coordinator only every 500 ms.
         producer.fetch_metadata(&config.prefix.position_topic())?;
@@ -124,7 +132,7 @@ impl Producer {
         self.inner.context().reset();
         self.queue.begin_transaction();
         self.retry("begin a transaction", |_| self.inner.begin_transaction())?;
-        self.is_in_transaction = true;
+        self.transaction_start = Some(Instant::now());
         Ok(())
     }
 
@@ -170,7 +178,7 @@ impl Producer {
         self.flush()?;
         let commit = |timeout| self.inner.commit_transaction(timeout);
         self.retry("commit a transaction", commit)?;
-        self.is_in_transaction = false;
+        self.transaction_start = None;
         Ok(())
     }
 
@@ -180,7 +188,7 @@ impl Producer {
         let abort = |timeout| self.inner.abort_transaction(timeout);
         self.retry("abort a transaction", abort)?;
         self.inner.context().take_delivery_failure();
-        self.is_in_transaction = false;
+        self.transaction_start = None;
         Ok(())
     }
 
@@ -260,19 +268,35 @@ impl Producer {
 
     /// Replaces a vague error with the producer's fatal error, such as being fenced.
     fn explain(&self, error: SinkError) -> SinkError {
-        match self.inner.client().fatal_error() {
+        let error = match self.inner.client().fatal_error() {
             Some((code, reason)) if error.code.code == sink::UNAVAILABLE.code => {
                 SinkError::new(errors::classify(code), format!("{error}: {reason}"))
             }
             Some(_) | None => error,
-        }
+        };
+        let age = self
+            .transaction_start
+            .map_or(Duration::ZERO, |it| it.elapsed());
+        explain_timeout(error, age)
     }
+}
+
+/// The brokers fence the producer of a transaction that has timed out, although no other instance has taken over.
+fn explain_timeout(error: SinkError, transaction_age: Duration) -> SinkError {
+    if transaction_age < TRANSACTION_TIMEOUT || error.code.code != sink::FENCED.code {
+        return error;
+    }
+    let message = format!(
+        "a transaction took more than {TRANSACTION_TIMEOUT:?}, so the brokers aborted it; \
+         if they accept data this slowly, lower the option batch_rows"
+    );
+    SinkError::new(&sink::UNAVAILABLE, message)
 }
 
 impl Drop for Producer {
     /// An open transaction would block `read_committed` consumers until it times out.
     fn drop(&mut self) {
-        if !self.is_in_transaction || self.inner.client().fatal_error().is_some() {
+        if self.transaction_start.is_none() || self.inner.client().fatal_error().is_some() {
             return;
         }
         self.inner.purge(PurgeConfig::default().queue());
@@ -302,5 +326,25 @@ fn native<'a>(
         timestamp: None,
         headers: Some(headers),
         delivery_opaque: index,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_fenced_producer_with_an_old_transaction_has_timed_out() {
+        for (code, seconds, expected) in [
+            (Code::Fenced, 299, "PGC-K11"),
+            (Code::Fenced, 300, "PGC-K05"),
+            (Code::TopicAuthorizationFailed, 300, "PGC-K06"),
+        ] {
+            let error = explain_timeout(
+                errors::from_code("commit", code),
+                Duration::from_secs(seconds),
+            );
+            assert_eq!(error.code.code, expected, "{code} after {seconds} s");
+        }
     }
 }

@@ -89,7 +89,7 @@ impl Session {
         self.producer.poll();
     }
 
-    /// Returns the batch's tables whose topic was deleted, each with the position of its first row. Call it before
+    /// Returns the batch's tables whose topic was deleted, each with the position of its first event. Call it before
     /// [`Self::write`], which creates the topics again.
     pub(super) fn deleted_topics(
         &mut self,
@@ -97,14 +97,21 @@ impl Session {
     ) -> Result<Vec<(TableName, Lsn)>, SinkError> {
         let (mut deleted, mut seen, mut previous) = (Vec::new(), HashSet::new(), None);
         for event in &batch.events {
-            let Body::Row(row) = &event.body else {
-                continue;
+            let table = match &event.body {
+                // The repair looks the topic up again, even if it is cached.
+                Body::DumpEnd(table) => table,
+                Body::Row(row)
+                    if previous.replace(Arc::as_ptr(&row.table))
+                        != Some(Arc::as_ptr(&row.table))
+                        && self.routes.get(Some(&row.table.name)).is_none() =>
+                {
+                    &row.table.name
+                }
+                Body::Row(_) | Body::Truncate(_) | Body::Message { .. } | Body::Schema(_) => {
+                    continue;
+                }
             };
-            let table = &row.table.name;
-            if previous.replace(Arc::as_ptr(&row.table)) == Some(Arc::as_ptr(&row.table))
-                || self.routes.get(Some(table)).is_some()
-                || !seen.insert(table)
-            {
+            if !seen.insert(table) {
                 continue;
             }
             let topic = self.config.prefix.table_topic(table);
@@ -121,7 +128,11 @@ impl Session {
         for event in &batch.events {
             let route = route(event);
             match &event.body {
-                Body::DumpEnd(table) => self.repair(table, event.version)?,
+                Body::DumpEnd(table) => {
+                    // A missing topic for the event should fail before the long scan.
+                    self.look_up(route)?;
+                    self.repair(table, event.version)?;
+                }
                 // It must also reach the partitions that were added since the last lookup.
                 Body::Truncate(_) => drop(self.look_up(route)?),
                 Body::Row(_) | Body::Message { .. } => {}

@@ -2,11 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pgcapture_engine::{
-    backoff::Backoff,
-    codes::sink,
-    sink::{collector::Work, error::SinkError},
-};
+use pgcapture_engine::{backoff::Backoff, codes::sink, sink::error::SinkError};
 use tokio::{sync::watch, time::Instant};
 
 use super::{retry::Retry, status::Status, target::TargetWriter};
@@ -19,7 +15,7 @@ pub(super) struct Resync {
     host: Arc<dyn Host>,
     status: watch::Sender<Status>,
     backoff: Backoff,
-    next_start: Instant,
+    next_step: Instant,
     /// The number of dumps in a row that left requests.
     failed_dumps: u32,
 }
@@ -30,12 +26,12 @@ impl Resync {
             host,
             status,
             backoff: Backoff::new(FIRST_DELAY, DELAY_MAX),
-            next_start: Instant::now(),
+            next_step: Instant::now(),
             failed_dumps: 0,
         }
     }
 
-    /// Takes the next step, if there is one. A dump that fails does not stop the sink's changes.
+    /// Takes the next step, if there is one. A step that fails is retried later, and does not stop the sink's changes.
     pub(super) async fn advance(
         &mut self,
         target: &mut TargetWriter,
@@ -54,9 +50,13 @@ impl Resync {
         if let Some(outcome) =
             progress.after_dump(dump.as_deref(), self.failed_dumps, rand::random())
         {
-            let mut work = Work::default();
-            work.batch.events = outcome.ends;
-            target.write(work, retry).await?;
+            if Instant::now() < self.next_step {
+                return Ok(());
+            }
+            if let Some(error) = target.write_ends(outcome.ends, retry).await? {
+                self.report(Some(error));
+                return Ok(());
+            }
             self.host.save(outcome.changes).await?;
             let will_retry =
                 outcome.problem.is_some() && self.host.progress().next_dump().is_some();
@@ -64,7 +64,7 @@ impl Resync {
             self.report(outcome.problem.map(|it| SinkError::new(&sink::STALE, it)));
         } else if let Some(plan) = progress
             .next_dump()
-            .filter(|_| Instant::now() >= self.next_start)
+            .filter(|_| Instant::now() >= self.next_step)
         {
             match self.host.start_dump(plan.tables.as_deref()).await {
                 Ok(dump) => {
@@ -83,7 +83,7 @@ impl Resync {
                 code = error.code.code,
                 "cannot finish a sink's resync: {error}"
             );
-            self.next_start = Instant::now() + self.backoff.next_delay(rand::random());
+            self.next_step = Instant::now() + self.backoff.next_delay(rand::random());
         }
         self.status.send_if_modified(|status| {
             let is_changed = status.resync_error != problem;

@@ -15,7 +15,7 @@ use pgcapture_engine::{
     sink::{
         collector::Work,
         error::SinkError,
-        event::{Batch, Body, DeadLetter},
+        event::{Batch, Body, DeadLetter, Event},
         progress::{ONLY_DUMP_ROWS, Progress, Request, last_change},
         table::Table,
     },
@@ -231,8 +231,39 @@ impl TargetWriter {
         }
     }
 
+    /// Makes one attempt to write the ends of a dump. Returns the error if a later attempt may succeed.
+    pub(super) async fn write_ends(
+        &mut self,
+        ends: Vec<Event>,
+        retry: &mut Retry,
+    ) -> Result<Option<SinkError>, SinkError> {
+        if ends.is_empty() {
+            return Ok(None);
+        }
+        let mut work = Work::default();
+        work.batch.events = ends;
+        match self.write_work(work, retry, true).await {
+            Err(error) if error.is_retryable() && !is_fenced(&error) => {
+                self.sink = None;
+                Ok(Some(error))
+            }
+            result => result.map(|()| None),
+        }
+    }
+
     /// Makes all of `work` durable.
     pub(super) async fn write(&mut self, work: Work, retry: &mut Retry) -> Result<(), SinkError> {
+        // Ending the session frees the batch's memory, but a new session would write the same dead letters again.
+        let may_give_up = retry.is_large_write_pending && work.dead_letters.is_empty();
+        self.write_work(work, retry, may_give_up).await
+    }
+
+    async fn write_work(
+        &mut self,
+        work: Work,
+        retry: &mut Retry,
+        mut may_give_up: bool,
+    ) -> Result<(), SinkError> {
         let Work {
             mut requests,
             moved,
@@ -270,8 +301,6 @@ impl TargetWriter {
         }
         let position = batch.position;
         let mut batch = Arc::new(batch);
-        // A new session would write the same dead letters again.
-        let mut may_give_up = retry.is_large_write_pending && dead_letters.is_empty();
         while !batch.events.is_empty() {
             let (written, rejected) = self.write_batch(&batch, retry, may_give_up).await?;
             may_give_up = false;
@@ -308,7 +337,7 @@ impl TargetWriter {
 
     /// Retries until the target takes or rejects the batch. Returns the number of leading events that
     /// need no repeat, and the reasons of the rejected events by index. With `may_give_up`, the first
-    /// failure ends the session, which frees the batch's memory.
+    /// failure is returned.
     async fn write_batch(
         &mut self,
         batch: &Arc<Batch>,
@@ -327,9 +356,7 @@ impl TargetWriter {
                     return Ok((written, events.into_iter().collect()));
                 }
                 // Only a new session can continue from the position of another instance.
-                Err(WriteError::Failed(error))
-                    if may_give_up || error.code.code == sink::FENCED.code =>
-                {
+                Err(WriteError::Failed(error)) if may_give_up || is_fenced(&error) => {
                     return Err(error);
                 }
                 Err(WriteError::Failed(error)) => {
@@ -427,6 +454,10 @@ impl TargetWriter {
             retry.wait(SinkError::new(error.code, message)).await?;
         }
     }
+}
+
+fn is_fenced(error: &SinkError) -> bool {
+    error.code.code == sink::FENCED.code
 }
 
 fn overtaken() -> SinkError {

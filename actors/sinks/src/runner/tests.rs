@@ -9,14 +9,17 @@ use async_trait::async_trait;
 use bytes::{BufMut as _, Bytes};
 use pgcapture_engine::{
     checkpoint::Checkpoint,
-    cluster::{Dump, OptionChanges, Options, SecretRef},
+    cluster::{
+        Dump, DumpOptions, DumpState, DumpTable, OptionChanges, Options, PageSelection,
+        PlannedTable, SecretRef, TableLayout,
+    },
     codes::{ErrorCode, sink},
     delivery::ledger::Capacity,
-    dump::{DumpId, TableName},
-    lsn::Lsn,
+    dump::{DumpId, Heap, PageRange, TableName},
+    lsn::{Lsn, PgTime},
     sink::{
         allow::Destination,
-        event::{Batch, Batching},
+        event::{Batch, Batching, Body},
         progress::Progress,
         settings::{Format, Settings},
         table::Table,
@@ -58,6 +61,9 @@ struct World {
     rows: Vec<u64>,
     position: Option<Checkpoint>,
     progress: Options,
+    /// The dump that every resync gets.
+    dump: Option<Arc<Dump>>,
+    denies_dump_ends: bool,
     gate: watch::Sender<Option<Lsn>>,
 }
 
@@ -149,6 +155,14 @@ impl Sink for Shared {
     async fn write(&mut self, batch: &Arc<Batch>) -> Result<(), WriteError> {
         let mut world = self.world();
         let failed = |code| Err(SinkError::new(code, "scripted").into());
+        if world.denies_dump_ends
+            && batch
+                .events
+                .iter()
+                .any(|it| matches!(it.body, Body::DumpEnd(_)))
+        {
+            return failed(&sink::DENIED);
+        }
         let result = match world.responses.pop_front() {
             None | Some(Response::Stores) => Ok(()),
             Some(Response::IsEmptied) => {
@@ -256,11 +270,47 @@ impl Host for Shared {
     }
 
     async fn start_dump(&self, _: Option<&[TableName]>) -> Result<Option<DumpId>, SinkError> {
-        Err(SinkError::new(&sink::STALE, "no dump source"))
+        let id = self.world().dump.as_ref().map(|it| Some(it.id));
+        id.ok_or_else(|| SinkError::new(&sink::STALE, "no dump source"))
     }
 
     fn dump(&self, _: DumpId) -> Option<Arc<Dump>> {
-        None
+        self.world().dump.clone()
+    }
+}
+
+fn finished_dump(planned_at: Lsn) -> Dump {
+    let name = testing::orders().name.clone();
+    let mut table = DumpTable::new(PlannedTable {
+        heap: Heap {
+            label: name.clone(),
+            name,
+            oid: 1,
+            filenode: 1,
+        },
+        wanted: PageSelection::Whole,
+        layout: TableLayout {
+            filenode: 1,
+            pages_end: 0,
+            bytes: 0,
+            row_estimate: 0,
+            since_xid: 0,
+            planned_at,
+        },
+        needs_sweep: false,
+    });
+    table.done.insert(PageRange::ALL);
+    Dump {
+        id: DumpId(1),
+        uri: "shop/sink.a".to_owned(),
+        stream: "shop".to_owned(),
+        consumer: "sink.a".to_owned(),
+        source: "shop".to_owned(),
+        options: DumpOptions::default(),
+        created_at: PgTime(0),
+        ended_at: None,
+        state: DumpState::Finished,
+        tables: vec![Arc::new(table)],
     }
 }
 
@@ -371,6 +421,27 @@ async fn a_target_that_lost_changes_needs_a_resync_which_does_not_block_new_chan
     assert!(matches!(&requests[..], [it] if it.table.is_none() && it.is_approved));
     assert_eq!(status.resync_error.unwrap().message, "no dump source");
     assert_eq!((status.state, shared.world().acked), (State::Running, 5));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_resync_whose_end_cannot_be_written_is_retried_and_does_not_block_new_changes() {
+    let shared = Shared::new(4, []);
+    shared.run(&[]).await;
+    shared.world().position = None;
+    shared.world().dump = Some(Arc::new(finished_dump(Lsn(4))));
+    shared.world().denies_dump_ends = true;
+    let status = shared.run(&[]).await;
+    assert_eq!(status.resync_error.unwrap().code.code, "PGC-K06");
+    assert_eq!(status.state, State::Running);
+    assert!(shared.progress().claim.is_some());
+
+    shared.world().last_lsn = 5;
+    shared.run(&[]).await;
+    assert_eq!(shared.world().acked, 5);
+
+    shared.world().denies_dump_ends = false;
+    assert_eq!(shared.run(&[]).await.resync_error, None);
+    assert!(shared.progress().requests.is_empty());
 }
 
 #[tokio::test(start_paused = true)]

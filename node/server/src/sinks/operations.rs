@@ -11,6 +11,7 @@ use pgcapture_engine::{
         error::SinkError,
         former_rules::FormerRules,
         progress::{PROGRESS_KIND, Request},
+        rules::Rules,
         settings::{OPTION_NAMES, SINK_KIND, Settings},
     },
 };
@@ -84,7 +85,8 @@ impl Sinks {
                 self.position(&stored).await?,
             );
             let requests = resync::requests(stale, &reason, after, settings.resyncs_automatically);
-            self.change_with_resync(&stored, changes, requests).await?;
+            self.change_with_resync(&stored, changes, requests, &settings.rules)
+                .await?;
         }
         tracing::info!(
             sink = stored.name,
@@ -101,6 +103,7 @@ impl Sinks {
         stored: &StoredSink,
         changes: OptionChanges,
         requests: Vec<Request>,
+        rules: &Rules,
     ) -> Result<(), SourceError> {
         let services = &self.services;
         let changed = async {
@@ -109,7 +112,7 @@ impl Sinks {
                 .await?;
             self.wait_until_stopped(&stored.name).await?;
             let progress = spec::progress(&services.state(), &stored.name);
-            let requests = resync::restart_with(&progress, requests, rand::random());
+            let requests = progress.restart_with(requests, rules, rand::random());
             services.commit(PROGRESS_KIND, stored, requests).await?;
             services.dumps.stop(&stored.subscription()).await?;
             services.commit(SINK_KIND, stored, changes).await
@@ -137,8 +140,14 @@ impl Sinks {
         };
         let text = format!("the change needs a resync of {tables}");
         let warning = |text| Check::with_code(CheckSeverity::Warning, &codes::sink::STALE, text);
-        match resync::check_dump_source(&self.services.state(), &stored.source) {
+        let state = self.services.state();
+        match resync::check_dump_source(&state, &stored.source) {
             Err(error) => warning(format!("{text}, but {error}")).next(error.next()),
+            Ok(()) if spec::progress(&state, &stored.name).holds_any(stale, &settings.rules) => {
+                warning(format!(
+                    "{text}, which waits because a stale table needs your approval"
+                ))
+            }
             Ok(()) if settings.resyncs_automatically => Check {
                 severity: CheckSeverity::Note,
                 ..Check::passed(format!("{text}, which starts automatically"))

@@ -8,11 +8,7 @@ use pgcapture_engine::{
     codes,
     dump::TableName,
     lsn::Lsn,
-    sink::{
-        progress::{Progress, Request},
-        rules::Rules,
-        settings::RULE_OPTIONS,
-    },
+    sink::{progress::Request, rules::Rules, settings::RULE_OPTIONS},
     tables::pattern::TablePattern,
 };
 
@@ -69,21 +65,6 @@ pub(super) fn requests(
         is_approved,
     };
     tables.into_iter().map(request).collect()
-}
-
-/// Returns the changes that add `requests` and make a running resync start again.
-///
-/// Its dump began under other rules. At its end, the sink would empty a table whose rows the new
-/// rules have excluded from the dump.
-pub(super) fn restart_with(
-    progress: &Progress,
-    requests: Vec<Request>,
-    nonce: u64,
-) -> OptionChanges {
-    let all = progress.requests.values().cloned().chain(requests);
-    let mut changes = progress.dismiss();
-    changes.extend(Progress::default().add(all.collect(), nonce));
-    changes
 }
 
 /// Returns the tables among `selected` that match `patterns`. Each pattern must match one.
@@ -163,7 +144,10 @@ mod tests {
         cluster::Replica,
         dump::DumpId,
         lsn::PgTime,
-        sink::{progress::PROGRESS_KIND, settings::Settings},
+        sink::{
+            progress::{PROGRESS_KIND, Progress},
+            settings::Settings,
+        },
     };
 
     use super::*;
@@ -226,7 +210,7 @@ mod tests {
         );
         let plan = progress(&state, "events").next_dump().unwrap();
         change(&mut state, PROGRESS_KIND, plan.started(Some(DumpId(1))));
-        let changes = restart_with(&progress(&state, "events"), request(&b), 10);
+        let changes = progress(&state, "events").restart_with(request(&b), &Rules::default(), 10);
         change(&mut state, PROGRESS_KIND, changes);
         let plan = progress(&state, "events").next_dump().unwrap();
         assert_eq!(plan.tables, Some(vec![a, b]));

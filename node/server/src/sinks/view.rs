@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use pgcapture_engine::{
-    cluster::{Options, State},
-    codes::sink::NOT_RUNNING,
+    cluster::{DumpState, Options, State},
+    codes::sink::{NOT_RUNNING, STALE},
     delivery::capture_options::duration,
     lsn::PgTime,
     manifest::query::digest,
@@ -55,6 +55,9 @@ pub(super) fn sink(stored: &StoredSink, state: &State, observed: Observed<'_>) -
         .oldest_unwritten
         .or(status.oldest_collected)
         .map(|oldest| observed.now.0.saturating_sub(oldest.0));
+    let resync_error = status
+        .resync_error
+        .or_else(|| paused_resync(state, &progress));
     let position = status.position.or(last_change(progress.written));
     Sink {
         name: stored.name.clone(),
@@ -78,13 +81,17 @@ pub(super) fn sink(stored: &StoredSink, state: &State, observed: Observed<'_>) -
             .claim
             .map(|it| it.dump.to_string())
             .unwrap_or_default(),
-        resync_error: status
-            .resync_error
-            .map(|error| trouble(&stored.name, &error.into())),
+        resync_error: resync_error.map(|error| trouble(&stored.name, &error.into())),
         created_at: stored.created_at(),
         flush_interval_micros: u64::try_from(flush_interval(stored, kind).as_micros()).unwrap_or(0),
         retained_rules: retained_rules(stored),
     }
+}
+
+fn paused_resync(state: &State, progress: &Progress) -> Option<SinkError> {
+    let id = progress.claim.as_ref()?.dump;
+    let message = format!("its dump is paused; next: run `pgcapture dump resume {id}`");
+    (state.dumps.get(&id)?.state == DumpState::Paused).then(|| SinkError::new(&STALE, message))
 }
 
 fn retained_rules(stored: &StoredSink) -> Vec<RetainedRule> {

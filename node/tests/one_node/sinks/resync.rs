@@ -103,7 +103,9 @@ async fn a_cancelled_dump_leaves_the_tables_stale(it: &SinkFixture) -> Result<()
     it.node.run(&add).await?;
     let has_dump = |sink: &Value| sink["dump"] == "d-1";
     it.node.until("sink show out", has_dump).await?;
-    it.node.run("dump cancel d-1 --yes").await?;
+    it.node
+        .run("dump pause d-1\ncluster health # 3: its dump is paused\nsink show out # dump resume d-1\ndump cancel d-1 --yes")
+        .await?;
     let waits = |sink: &Value| sink["stale"][0]["approved"] == false;
     it.node.until("sink show out", waits).await?;
     let resync = format!(
@@ -270,4 +272,47 @@ async fn a_dump_avoids_a_logical_replica_that_skips_conflicts() -> Result<()> {
         .run(&format!("sink add out --to $LAKE/out {JSON} --dump"))
         .await?;
     it.until_files("out/public/t", COLUMNS, ROWS_OF_T).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_that_arrived_under_a_partitions_name_are_resynced_into_its_parent() -> Result<()> {
+    let schema = "CREATE TABLE t (id bigint PRIMARY KEY, v text) PARTITION BY LIST (id); \
+         CREATE TABLE leaf PARTITION OF t DEFAULT; INSERT INTO t VALUES (1, 'a'), (2, 'b')";
+    let it = SinkFixture::start(schema).await?;
+    it.node
+        .run(&format!("sink add lake --to $LAKE/lake {JSON} --dump"))
+        .await?;
+    // The node notices the option's change by comparing with its previous poll.
+    it.node
+        .until("source show shop", |it| {
+            it["captured_tables"].to_string().contains("public.t")
+        })
+        .await?;
+    for (via_root, write, table) in [
+        (false, "DELETE FROM t WHERE id = 1", "leaf"),
+        (true, "INSERT INTO t VALUES (3, 'c')", "t"),
+    ] {
+        let alter = format!(
+            "ALTER PUBLICATION pgcapture_shop SET (publish_via_partition_root = {via_root})"
+        );
+        it.server.sql(&alter).await?;
+        it.server.sql(write).await?;
+        it.until_files(&format!("lake/public/{table}"), COLUMNS, ROWS_OF_T)
+            .await?;
+        until_settled(&it.node, "lake").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_column_that_is_no_longer_generated_is_resynced() -> Result<()> {
+    let schema = "CREATE TABLE t (id bigint PRIMARY KEY, v text GENERATED ALWAYS AS ((id * 2)::text) STORED); INSERT INTO t VALUES (1)";
+    let it = SinkFixture::start(schema).await?;
+    it.node
+        .run(&format!("sink add lake --to $LAKE/lake {JSON} --dump"))
+        .await?;
+    it.server
+        .sql("ALTER TABLE t ALTER v DROP EXPRESSION")
+        .await?;
+    it.until_files("lake/public/t", COLUMNS, ROWS_OF_T).await
 }

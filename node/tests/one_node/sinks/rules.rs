@@ -100,6 +100,15 @@ async fn an_attached_partition_is_dumped_and_a_detached_one_waits_for_a_rule() -
         .await?;
     until_settled(&it.node, "out").await?;
 
+    let load = "CREATE TABLE top (LIKE p INCLUDING ALL); INSERT INTO top VALUES (21, NULL)";
+    it.server.sql(load).await?;
+    it.server
+        .sql("ALTER TABLE p ATTACH PARTITION top DEFAULT")
+        .await?;
+    it.until_files("out/public/p", &["id", "email"], masked)
+        .await?;
+    until_settled(&it.node, "out").await?;
+
     it.server.sql("ALTER TABLE p DETACH PARTITION low").await?;
     let is_waiting = |sink: &serde_json::Value| {
         sink["stale"][0]["table"] == "public.low"
@@ -113,7 +122,20 @@ async fn an_attached_partition_is_dumped_and_a_detached_one_waits_for_a_rule() -
                   sink resync out --tables public.p # finished";
     it.node.run(repair).await?;
     it.until_files("out/public/p", &["id", "email"], masked)
-        .await
+        .await?;
+
+    it.server.sql("ALTER TABLE p DETACH PARTITION top").await?;
+    it.node
+        .until("sink show out", |it| {
+            it["stale"].to_string().contains("public.top")
+        })
+        .await?;
+    it.node
+        .run("sink set out 'filter=public.p: id > 0' # waits because")
+        .await?;
+    let stale = &it.node.json("sink show out").await?["stale"];
+    assert_eq!(stale[0]["approved"], false, "{stale}");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -50,6 +50,8 @@ async fn pending_changes_and_later_ddl_are_right_after_a_cutover() -> Result<()>
     new.sql("INSERT INTO t VALUES (4, 'a4', 'b4', 'fine', '{sad}')")
         .await?;
     it.server.until("SELECT max(id) FROM t", "4").await?;
+    let tail = r#"tail shop --from earliest --exit-at-end --table t # "m":"fine","moods":["fine"] … "m":"fine","moods":["sad"]"#;
+    it.node.run(tail).await?;
     let resume = "upgrade finish shop --dry-run # not caught up with the switchover … lake, olap
                   sink resume olap
                   sink resume lake";

@@ -1,4 +1,4 @@
-//! Recognizes the statements that change which rows a table's name stands for, its key, or a column's name.
+//! Recognizes the statements that change which rows a table's name stands for, its key, a column's name or an enum's label.
 
 mod identifier;
 
@@ -46,6 +46,11 @@ pub enum Statement {
         from: String,
         to: String,
     },
+    /// Renames a label of an enum.
+    RenameLabel {
+        from: String,
+        to: String,
+    },
     /// Adds a primary key, or makes an index the replica identity.
     SetKey,
     Detach {
@@ -80,6 +85,8 @@ impl Statement {
         } else if skip(&mut rest, &["alter", "index"]) {
             // `ALTER INDEX … RENAME TO` also works on a table.
             alter_table(rest).unwrap_or_default()
+        } else if let Some(found) = rename_label(rest) {
+            found
         } else if COLUMN_RENAMERS.iter().any(|it| skip(&mut rest, it)) {
             let is_column = |it: &Self| matches!(it, Self::RenameColumn { .. });
             alter_table(rest).filter(is_column).unwrap_or_default()
@@ -105,6 +112,33 @@ fn rename_schema(mut rest: &[Token<'_>]) -> Option<Statement> {
     let from = identifier(&mut rest)?;
     let to = skip(&mut rest, &["rename", "to"]).then(|| identifier(&mut rest))??;
     Some(Statement::RenameSchema { from, to })
+}
+
+fn rename_label(mut rest: &[Token<'_>]) -> Option<Statement> {
+    let rest = &mut rest;
+    skip(rest, &["alter", "type"]).then(|| identifier(rest))??;
+    while skip(rest, &["."]) {
+        identifier(rest)?;
+    }
+    let from = skip(rest, &["rename", "value"]).then(|| string(rest))??;
+    let to = skip(rest, &["to"]).then(|| string(rest))??;
+    Some(Statement::RenameLabel { from, to })
+}
+
+/// Removes a string constant from the start of `rest`. Backslash escapes are not decoded.
+fn string(rest: &mut &[Token<'_>]) -> Option<String> {
+    let mut parts = Vec::new();
+    // A doubled quote ends one token and starts the next.
+    while let Some(token) = rest.first().filter(|it| it.kind == Kind::Quoted) {
+        let text = token.text.trim_start_matches(['e', 'E']);
+        let delimiter = match text.strip_prefix('$') {
+            Some(tag) => text.get(..tag.find('$')? + 2)?,
+            None => "'",
+        };
+        parts.push(text.strip_prefix(delimiter)?.strip_suffix(delimiter)?);
+        rest.split_off_first();
+    }
+    Some(parts.join("'"))
 }
 
 fn alter_table(mut rest: &[Token<'_>]) -> Option<Statement> {
@@ -204,6 +238,7 @@ impl FormerNames {
             | Statement::Rename { .. }
             | Statement::RenameColumn { .. }
             | Statement::RenameSchema { .. }
+            | Statement::RenameLabel { .. }
             | Statement::SetKey => {}
         }
         schema.reuses_name

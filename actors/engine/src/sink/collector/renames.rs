@@ -1,4 +1,4 @@
-//! Halts a sink at a rename that would take a table or a column out of its rules.
+//! Halts a sink at a rename that would take a table, a column or an enum label out of its rules.
 
 use crate::{
     apply::{
@@ -40,6 +40,15 @@ pub(super) fn check_statement(
     statement: &Statement,
     row: &Change<'_>,
 ) -> Result<(), SinkError> {
+    if let Statement::RenameLabel { from, to } = statement
+        && rules.lacks_label(from, to)
+    {
+        let message = format!(
+            "the enum label '{from}' was renamed to '{to}', but a filter has only '{from}'; use '{to}' in that filter, or see \
+             docs/sinks.md if its column has another type"
+        );
+        return Err(SinkError::new(&RULE_MISMATCH, message));
+    }
     if let Statement::RenameSchema { from, to } = statement
         && rules.is_schema_escaped(from, to)
     {

@@ -9,6 +9,7 @@ use pgcapture_proto::{admin::v1::TypeLayout, pgcapture::TableSchema};
 use pgcapture_values::Types;
 
 use crate::{
+    apply::table::FIRST_USER_OID,
     delivery::schemas::Statement,
     dump::TableName,
     sink::{
@@ -17,9 +18,6 @@ use crate::{
         table::{Exactness, Table},
     },
 };
-
-/// Lower OIDs belong to the built-in types. Those of `information_schema` start here.
-const FIRST_USER_OID: u32 = 10_000;
 
 /// Maximum number of tables in one session. Beyond it the session restarts, and forgets the tables
 /// that were dropped.

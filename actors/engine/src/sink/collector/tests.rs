@@ -1,5 +1,6 @@
 //! Tests of the events and batches that a sink gets from its session's messages.
 
+mod filters;
 mod former_rules;
 mod statements;
 

@@ -374,7 +374,7 @@ impl Spec {
             table: table.map(TableName::public),
             reason: reason.to_owned(),
             after: Lsn(5),
-            is_approved: reason != MAY_LEAK,
+            is_approved: ![MAY_LEAK, DETACHED].contains(&reason),
         };
         self.apply(self.progress().add_automatic(vec![request], self.nonce));
     }
@@ -407,4 +407,36 @@ fn neither_a_rename_nor_a_gap_approves_a_table_that_may_lack_its_masks() {
     }
     spec.add(None, 5, true);
     assert_eq!(spec.requests(), ["*"]);
+}
+
+#[test]
+fn a_detached_partition_holds_later_automatic_resyncs_of_its_table() {
+    let mut spec = Spec::default();
+    spec.add_automatic(Some("p"), DETACHED);
+    spec.add_automatic(Some("p"), "attached");
+    spec.add_automatic(Some("t1"), "rewritten");
+    assert_eq!(spec.requests(), ["p?", "t1"]);
+    spec.add_automatic(Some("p"), DETACHED);
+    let mut requests = spec.progress().requests.into_values();
+    assert!(requests.any(|it| it.reason == format!("{DETACHED}; also, attached")));
+    spec.add(Some("p"), 5, true);
+    assert_eq!(spec.requests(), ["t1", "p"]);
+}
+
+#[test]
+fn new_rules_release_a_held_table_only_if_they_match_it() {
+    for (mask, expected) in [("public.t1.email=null", "*?"), ("*.*.email=null", "*")] {
+        let mut spec = Spec::default();
+        spec.add_automatic(Some("copy"), MAY_LEAK);
+        let rules = Rules::parse(&[("mask".to_owned(), mask.to_owned())].into()).unwrap();
+        assert_eq!(spec.progress().holds_any(&[None], &rules), expected == "*?");
+        let all = Request {
+            table: None,
+            reason: "options changed".to_owned(),
+            after: Lsn(5),
+            is_approved: true,
+        };
+        spec.apply(spec.progress().restart_with(vec![all], &rules, spec.nonce));
+        assert_eq!(spec.requests(), [expected], "{mask}");
+    }
 }

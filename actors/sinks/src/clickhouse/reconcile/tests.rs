@@ -9,6 +9,7 @@ use crate::testing::{column, name, table, target};
 const NOW: PgTime = PgTime(1_000);
 const INT4: u32 = 23;
 const TEXT: u32 = 25;
+const MONEY: u32 = 790;
 
 /// The layouts of a database.
 struct Database {
@@ -235,7 +236,7 @@ fn an_added_column_needs_a_resync_unless_its_value_is_known() {
 
 #[test]
 fn a_default_whose_text_may_differ_from_the_streams_needs_a_resync() {
-    for (oid, needs_resync) in [(TEXT, false), (MONEY_OID, true), (20_001, true)] {
+    for (oid, needs_resync) in [(TEXT, false), (MONEY, true), (20_001, true)] {
         let mut later = exact(&[("n", 2, oid)]);
         later.columns[1].existing_rows_value = Some("1".to_owned());
         let plan = Database::with(&exact(&[])).follow(&later);
@@ -332,4 +333,32 @@ proptest! {
             prop_assert!(layout.key_slots().all(|slot| !slot.target.is_nullable));
         }
     }
+}
+
+#[test]
+fn a_statement_after_an_unrecorded_change_needs_a_resync() {
+    let added_again = [("a", 2, TEXT), ("b", 4, TEXT)];
+    for columns in [BA, &added_again] {
+        let mut database = Database::with(&exact(AB));
+        database.follow(&from_catalog(columns));
+        assert_eq!(
+            database.follow(&exact(AB)).resync,
+            None,
+            "an older statement"
+        );
+        let later = exact(&[columns, &[("z", 5, INT4)]].concat());
+        assert_eq!(database.follow(&later).resync, Some(UNCERTAIN));
+    }
+
+    let mut database = Database::with(&exact(AB));
+    database.follow(&Table {
+        oid: 7,
+        ..from_catalog(AB)
+    });
+    let renamed = Table {
+        oid: 7,
+        name: name("u"),
+        ..exact(AB)
+    };
+    assert_eq!(database.follow(&renamed).resync, Some(REPLACED));
 }

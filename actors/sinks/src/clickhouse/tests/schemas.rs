@@ -130,6 +130,16 @@ pub(super) async fn tables(server: &ClickHouse) -> Result<()> {
     );
     assert_eq!(it.tables().await?, "_pgcapture_t1 a");
 
+    for table in ["keyless", "a"] {
+        let renamed = Table {
+            key: Vec::new(),
+            is_renamed: true,
+            ..named(table, 1)
+        };
+        it.write([schema(7, &renamed)]).await?;
+        assert_eq!(it.view(table).await?, "id,note 1,first");
+    }
+
     it.write([schema(8, &named("a", 3))]).await?;
     assert_eq!(
         (it.view("a").await?, it.requested()),

@@ -346,6 +346,26 @@ async fn a_table_with_another_key_is_resynced_in_json_too() -> Result<()> {
         lake.write(ddl(6, &keyed(&[1]))).await,
         ["the table has a new key"]
     );
+    let replaced = altered(&keyed(&[1]), |it| it.columns[1].number = 9);
+    assert_eq!(
+        lake.write(ddl(7, &replaced)).await,
+        ["the table has a new key"]
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_table_whose_name_was_free_meanwhile_or_whose_hashes_changed_is_resynced() -> Result<()> {
+    let lake = Lake::new(Format::Parquet)?;
+    let dropped = altered(&orders(), |it| it.oid = 0);
+    assert_eq!(lake.write(ddl(1, &dropped)).await, [""; 0]);
+    let hashed = |mask: &str| altered(&orders(), |it| it.columns[1].mask = Some(mask.to_owned()));
+    assert_eq!(
+        lake.write(ddl(2, &hashed("hash 1114"))).await,
+        ["another table took its name"]
+    );
+    let reasons = lake.write(ddl(3, &hashed("hash 1184"))).await;
+    assert!(reasons[0].ends_with("has a new type"), "{reasons:?}");
     Ok(())
 }
 

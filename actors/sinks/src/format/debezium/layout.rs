@@ -210,6 +210,10 @@ impl Layout {
             let written = match cell {
                 Some(Cell::Binary(bytes)) => values.write(context, Input::Binary(bytes), out),
                 Some(Cell::Text(bytes)) => values.write(context, Input::Text(bytes), out),
+                // The key's schema has no optional field, so consumers could not read the record.
+                Some(Cell::Null) if part == Part::Key && !self.key_start.is_empty() => {
+                    Err(Problem::NullKey)
+                }
                 Some(Cell::Null) => {
                     out.push_str("null");
                     Ok(())

@@ -11,6 +11,8 @@ pub(super) enum Problem {
     TooPrecise,
     Malformed,
     Unavailable,
+    /// The row is older than the table's key.
+    NullKey,
 }
 
 impl Problem {
@@ -23,6 +25,11 @@ impl Problem {
             Self::Malformed => ("a value that is invalid for its type", AVOID),
             Self::TooPrecise => (
                 "a value with more digits than its current type allows",
+                "if the type was widened without DDL capture, restart the sink; otherwise send the row to a dead-letter destination \
+                 and resync the table",
+            ),
+            Self::NullKey => (
+                "NULL in the key",
                 "send the row to a dead-letter destination and resync the table",
             ),
             Self::Unavailable => (

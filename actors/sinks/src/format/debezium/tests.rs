@@ -154,6 +154,13 @@ fn a_null_in_a_not_null_column_makes_the_field_optional_for_that_event() {
 }
 
 #[test]
+fn a_key_with_null_is_rejected_if_it_has_a_schema() {
+    let event = row(1, &orders(), Operation::Insert, vec![Cell::Null, text("a")]);
+    assert!(encode(&mut encoder(true), &event).is_err());
+    assert!(encode(&mut encoder(false), &event).is_ok());
+}
+
+#[test]
 fn a_changed_table_gets_a_new_layout() {
     let mut encoder = encoder(false);
     for (event, after) in [

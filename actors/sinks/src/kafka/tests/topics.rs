@@ -155,6 +155,20 @@ pub(super) async fn a_deleted_topic_needs_a_resync(kafka: &Kafka) {
         assert_eq!(repairs.0.lock().unwrap().len(), request_count);
     }
     assert_eq!(id(&committed(kafka, topic, 1).await[0]), Some(3));
+
+    let opened = connector(&target)
+        .open(Arc::<RecordedRepairs>::clone(&repairs))
+        .await;
+    let mut sink = opened.unwrap().sink;
+    sink.write(&inserts(4..=4)).await.unwrap();
+    kafka.delete_topic(topic).await.unwrap();
+    let end = batch([event(100, Body::DumpEnd(name("orders")))]);
+    sink.write(&end).await.unwrap();
+    assert_eq!(
+        repairs.0.lock().unwrap().len(),
+        2,
+        "the dumped rows are gone"
+    );
 }
 
 pub(super) async fn a_resync_deletes_the_keys_that_it_has_not_written(kafka: &Kafka) {

@@ -37,9 +37,11 @@ fn a_statement_reports_the_rename_of_a_table_that_the_session_has_not_seen() {
 
 #[test]
 fn the_rename_of_an_unseen_table_is_a_certain_move() {
-    let work = Session::with(&[], true, None).work([rename("public.a", "b")]);
-    assert!(work[0].moved[0].is_certain);
-    assert_eq!(work[0].moved[0].former_name, Some(TableName::public("a")));
+    for follows in [true, false] {
+        let work = Session::with(&[], follows, None).work([rename("public.a", "b")]);
+        assert!(work[0].moved[0].is_certain);
+        assert_eq!(work[0].moved[0].former_name, Some(TableName::public("a")));
+    }
 }
 
 #[test]
@@ -166,4 +168,49 @@ fn a_type_that_the_source_no_longer_has_needs_a_resync() {
         ..TypeLayout::default()
     }]);
     assert!(known.requests([statement(with_enum)]).is_empty());
+}
+
+#[test]
+fn a_rule_of_another_kind_does_not_replace_a_filter_or_a_column_list() {
+    let mask = ("mask", "public.*.name=null");
+    for (pairs, halts) in [
+        (&[("filter", "app.b: id > 1"), mask][..], true),
+        (&[("columns", "app.b.name"), mask], true),
+        (&[("filter", "app.b: id > 1; public.*: id > 0")], true),
+        (&[("filter", "app.b: id > 1; public.*: id > 1")], false),
+    ] {
+        let mut session = Session::new(pairs);
+        session.push(rename("app.b", "b"));
+        assert_eq!(
+            session.collector.take(Duration::MAX).is_err(),
+            halts,
+            "{pairs:?}"
+        );
+    }
+}
+
+#[test]
+fn an_enum_label_cannot_be_renamed_out_of_a_filter() {
+    for (labels, filter, halts) in [
+        ("'private' TO 'closed'", "mood <> 'private'", true),
+        ("$x$private$x$ TO E'closed'", "mood <> 'private'", true),
+        ("'it''s' TO 'closed'", "mood <> 'it''s'", true),
+        ("'private' TO 'closed'", "mood <> 'closed'", false),
+        (
+            "'private' TO 'closed'",
+            "mood NOT IN ('private', 'closed')",
+            false,
+        ),
+    ] {
+        let mut session = Session::new(&[("filter", &format!("t: {filter}"))]);
+        session.push(recorded(
+            &format!("ALTER TYPE app.mood RENAME VALUE {labels}"),
+            Vec::new(),
+        ));
+        assert_eq!(
+            session.collector.take(Duration::MAX).is_err(),
+            halts,
+            "{labels} {filter}"
+        );
+    }
 }
