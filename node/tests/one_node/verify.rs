@@ -169,21 +169,19 @@ async fn a_different_encoding_or_a_concurrently_emptied_table_is_not_a_differenc
     assert_eq!(report["tables"][1]["replica_rows"], 2, "{report}");
     assert_ne!(report["tables"][1]["lsn"], report["lsn"]);
 
-    // A table that leaves the publication meanwhile has not been found equal.
+    // A table that leaves the publication meanwhile has not been found equal. The node cannot publish an unlogged one again.
     locker.sql("BEGIN; LOCK a").await?;
     let meanwhile = async {
         replica
             .until("SELECT count(*) FROM pg_locks WHERE NOT granted", "1")
             .await?;
-        server
-            .sql("TRUNCATE z; ALTER PUBLICATION pgcapture_shop DROP TABLE z")
-            .await?;
+        server.sql("ALTER TABLE z SET UNLOGGED").await?;
         locker.sql("COMMIT").await
     };
-    tokio::try_join!(node.run("replica verify r1 --rows-only # 3"), meanwhile)?;
-    server
-        .sql("ALTER PUBLICATION pgcapture_shop ADD TABLE z")
-        .await?;
+    let verify = node.run("replica verify r1 --rows-only # 3");
+    let (report, _) = tokio::try_join!(verify, meanwhile)?;
+    assert!(report.stdout.contains("public.z"), "{}", report.stdout);
+    server.sql("DROP TABLE z").await?;
     node.run("replica verify r1 # all equal").await?;
 
     // A verification that times out lets the replica resume.
