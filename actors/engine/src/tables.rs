@@ -2,5 +2,6 @@
 
 pub mod coverage;
 pub mod pattern;
+pub mod schedule;
 pub mod spares;
 pub mod watch;

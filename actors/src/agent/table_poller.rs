@@ -14,9 +14,9 @@ use std::{
 use pgcapture_engine::{
     codes::source as codes,
     dump::TableName,
-    duty_cycle::DutyCycle,
     tables::{
         coverage::{Coverage, Publication, Table, evaluate},
+        schedule::ComparisonSchedule,
         watch::{Outcome, PublicationSnapshot, TableWatch, add_statement},
     },
 };
@@ -44,19 +44,6 @@ use crate::postgres::{
 /// turn.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Comparisons take at most 1/N of the time, however often tables change.
-const COMPARE_DUTY_DIVISOR: u32 = 50;
-
-/// Maximum pause between two comparisons.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
-
-/// Compare again after this time even if the fingerprint is unchanged. The fingerprint does not
-/// reflect a dropped replica identity index.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
-
-/// How long comparisons may keep failing before the source warns. It covers a restart of PostgreSQL.
-const FAILURE_GRACE: Duration = Duration::from_secs(15);
-
 /// Maximum tables added per transaction, because the server locks each of them.
 const ADDED_MAX: usize = 100;
 
@@ -73,13 +60,9 @@ pub(super) struct TablePoller {
     server_probe: Arc<ServerProbe>,
     /// The fingerprint and the table selection of the last completed comparison.
     compared: Option<(Arc<str>, CaptureSpec)>,
-    /// When the last comparison began.
-    began: Instant,
-    /// The time from `began` until the next comparison may begin.
-    pause: Duration,
-    duty_cycle: DutyCycle,
-    /// When the first of the latest consecutive failures ended.
-    failing_since: Option<Instant>,
+    schedule: ComparisonSchedule,
+    /// The origin of the schedule's times.
+    created: Instant,
 }
 
 impl TablePoller {
@@ -89,10 +72,8 @@ impl TablePoller {
             parts,
             config,
             compared: None,
-            began: Instant::now(),
-            pause: Duration::ZERO,
-            duty_cycle: DutyCycle::new(COMPARE_DUTY_DIVISOR, PAUSE_MAX),
-            failing_since: None,
+            schedule: ComparisonSchedule::default(),
+            created: Instant::now(),
         }
     }
 
@@ -101,8 +82,12 @@ impl TablePoller {
         while marks.changed().await.is_ok() {
             let mark = marks.borrow_and_update().clone();
             // Without a fingerprint, the probe has failed. If that lasts, a comparison finds the cause for the warning.
-            if mark.is_none() && !self.has_failed_long() {
-                continue;
+            if mark.is_none() {
+                let now = self.created.elapsed();
+                self.schedule.record_failure(now);
+                if !self.schedule.has_failed_long(now) {
+                    continue;
+                }
             }
             if let Some(wanted) = self.parts.host.capture_spec() {
                 self.poll(mark.unwrap_or_default(), wanted).await;
@@ -114,18 +99,19 @@ impl TablePoller {
 
     async fn poll(&mut self, fingerprint: Arc<str>, wanted: CaptureSpec) {
         let current = (fingerprint, wanted);
-        let age = self.began.elapsed();
-        let is_unchanged = self.compared.as_ref() == Some(&current) && self.failing_since.is_none();
-        if (is_unchanged && age <= RECHECK_INTERVAL) || age < self.pause {
+        let is_changed = self.compared.as_ref() != Some(&current);
+        if !self.schedule.is_due(is_changed, self.created.elapsed()) {
             return;
         }
         let turn = self.server_probe.turn(self.compared.is_some()).await;
-        let started = Instant::now();
+        let began = self.created.elapsed();
         let compared = timeout(COMPARE_TIMEOUT, self.compare(&current.1)).await;
         drop(turn);
+        self.schedule.record_run(began, self.created.elapsed());
         let warning = match compared {
             Ok(Ok(is_done)) => {
-                (self.compared, self.failing_since) = (is_done.then_some(current), None);
+                self.compared = is_done.then_some(current);
+                self.schedule.record_success();
                 None
             }
             Ok(Err(error)) => self.note_failure(&error.to_string()),
@@ -136,28 +122,17 @@ impl TablePoller {
             &[codes::TABLES_UNCHECKED.code],
             Vec::from_iter(warning),
         );
-        self.pause = self
-            .duty_cycle
-            .record(started - self.began, started.elapsed());
-        self.began = started;
     }
 
-    /// Records a failure, and returns whether failures have lasted for [`FAILURE_GRACE`].
-    fn has_failed_long(&mut self) -> bool {
-        self.failing_since
-            .get_or_insert_with(Instant::now)
-            .elapsed()
-            >= FAILURE_GRACE
-    }
-
-    /// Returns a warning once comparisons have been failing for [`FAILURE_GRACE`].
+    /// Records a failed comparison, and returns a warning if comparisons have been failing for long.
     fn note_failure(&mut self, cause: &str) -> Option<Diagnostic> {
         debug!(
             source = self.parts.spec.source,
             cause, "table comparison failed"
         );
-        let problem = &codes::TABLES_UNCHECKED;
-        self.has_failed_long().then(|| Diagnostic {
+        let (problem, now) = (&codes::TABLES_UNCHECKED, self.created.elapsed());
+        self.schedule.record_failure(now);
+        self.schedule.has_failed_long(now).then(|| Diagnostic {
             code: problem.code,
             text: format!("{}: {cause}", problem.title),
             next: problem.next.to_owned(),
