@@ -51,6 +51,7 @@ mod one_node {
     mod dump_limits;
     mod dump_marks;
     mod dump_output;
+    mod dump_partitions;
     mod dumps;
     mod encodings;
     mod failed_sync;

@@ -139,7 +139,7 @@ fn plan(
             heap: table.heap,
             wanted,
             layout: table.layout,
-            needs_sweep: table.has_toast,
+            needs_sweep: table.needs_sweep,
         });
     }
     Ok(plans)
@@ -207,7 +207,7 @@ mod tests {
                 pages_end: *pages_end,
                 ..TableLayout::default()
             },
-            has_toast: table.starts_with("wide"),
+            needs_sweep: table.starts_with("wide"),
             sharing: Default::default(),
         };
         ResolvedTables {

@@ -3,9 +3,10 @@
 //! Keeps one connection pool per dump source for as long as its definition is unchanged.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt::Debug,
     sync::{Arc, Mutex, PoisonError},
+    time::Duration,
 };
 
 use async_trait::async_trait;
@@ -16,6 +17,7 @@ use pgcapture_engine::{
     lsn::Lsn,
     slot::history::{History, Server},
 };
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     DumpError, OpenedRows, RangeRetryPolicy, RangeSpec, ReadTarget, ResolvedTable, ResolvedTables,
@@ -27,9 +29,16 @@ use crate::{
         Config,
         dump::{
             self as postgres, AppliedLog, RangeReader, RangeRequest, ReadLimits, ReplicaOptions,
+            SourceHeaps,
         },
     },
 };
+
+/// How long a plan waits for the source's list of heaps. Dumps must also work while the source is unreachable.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often a dump source that lacks a heap is queried again.
+const REPLAN_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Resolves the connection settings of a dump source, including the secret that its definition
 /// refers to.
@@ -40,6 +49,9 @@ pub trait ReplicaConfigs: Debug + Send + Sync {
     ///
     /// A description of the problem with the URL or the secret. It never contains the secret.
     fn config(&self, replica: &cluster::Replica) -> Result<Config, String>;
+
+    /// Returns the connection settings of the source, if the dump source gets its tables from there and this node may connect to it.
+    fn upstream(&self, target: &ReadTarget) -> Option<Config>;
 
     /// Returns the source's history, which maps server LSNs to change log positions.
     fn history(&self, source: &str) -> History;
@@ -144,6 +156,23 @@ impl PostgresReader {
         Ok(replica)
     }
 
+    async fn source_heaps(&self, target: &ReadTarget, tables: &[String]) -> Option<SourceHeaps> {
+        let config = self.configs.upstream(target)?;
+        let read = SourceHeaps::read(&config, &target.source.publication, tables);
+        let cause = match timeout(SOURCE_TIMEOUT, read).await {
+            Ok(Ok(heaps)) => return Some(heaps),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("no response within {SOURCE_TIMEOUT:?}"),
+        };
+        let source = &target.source.name;
+        tracing::warn!(
+            source,
+            cause,
+            "cannot check that a dump source has the source's latest tables"
+        );
+        None
+    }
+
     /// Drops the pool of an unreachable dump source, so that the next attempt reads the secret
     /// again.
     fn forget(&self, target: &ReadTarget, error: &DumpError) {
@@ -185,7 +214,7 @@ impl RowReader for PostgresReader {
                 planned_at: to_position(history.as_ref(), position.at),
             },
             heap: table.heap,
-            has_toast: table.has_toast,
+            needs_sweep: table.needs_sweep,
             sharing: table.sharing,
         };
         let problems = plan.problems.into_iter();
@@ -193,6 +222,42 @@ impl RowReader for PostgresReader {
             tables: plan.tables.into_iter().map(table).collect(),
             problems: problems.map(|problem| problem.error.into()).collect(),
         })
+    }
+
+    async fn resolve_current_tables(
+        &self,
+        target: &ReadTarget,
+        tables: &[String],
+    ) -> Result<ResolvedTables, DumpError> {
+        let Some(heaps) = self.source_heaps(target, tables).await else {
+            return self.resolve_tables(target, tables).await;
+        };
+        let deadline = Instant::now() + self.limits.catch_up_timeout;
+        let wanted = self.configs.history(&target.source.name).position(heaps.at);
+        loop {
+            let found = self.resolve_tables(target, tables).await?;
+            let names = BTreeSet::from_iter(found.tables.iter().map(|it| &it.heap.name));
+            let missing = heaps.names.iter().find(|it| !names.contains(it));
+            // A logical replica that has caught up may still be partitioned differently. A standby's position
+            // proves nothing, because it includes WAL that has not been replayed.
+            let has_caught_up = target.replica.is_logical()
+                && found.tables.iter().any(|it| it.layout.planned_at >= wanted);
+            let Some(missing) = missing.filter(|_| found.problems.is_empty() && !has_caught_up)
+            else {
+                return Ok(found);
+            };
+            if Instant::now() >= deadline {
+                return Err(DumpError {
+                    error_code: &codes::dump_source::REPLICA_LAGGING,
+                    message: format!("it lags behind the source, and does not have {missing} yet"),
+                    retry_policy: RangeRetryPolicy::Retry,
+                });
+            }
+            if let Some(applied) = &self.replica(target)?.options().applied {
+                applied.request_progress(wanted);
+            }
+            sleep(REPLAN_INTERVAL).await;
+        }
     }
 
     async fn open(&self, target: &ReadTarget, order: &RangeSpec) -> Result<OpenedRows, DumpError> {

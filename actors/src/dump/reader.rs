@@ -32,6 +32,19 @@ pub trait RowReader: Debug + Send + Sync {
         tables: &[String],
     ) -> Result<ResolvedTables, DumpError>;
 
+    /// Like [`Self::resolve_tables`], but waits if the dump source still lacks a table or a partition that the source has.
+    ///
+    /// # Errors
+    ///
+    /// Also [`DumpError`] if the dump source does not catch up within the reader's limits.
+    async fn resolve_current_tables(
+        &self,
+        target: &ReadTarget,
+        tables: &[String],
+    ) -> Result<ResolvedTables, DumpError> {
+        self.resolve_tables(target, tables).await
+    }
+
     /// Takes a snapshot and opens a range in it. Waits for a lagging dump source, up to the
     /// reader's limits. Cancellation-safe: dropping the future or the result cancels the query on
     /// the server.
@@ -76,8 +89,8 @@ pub struct ResolvedTables {
 pub struct ResolvedTable {
     pub heap: Heap,
     pub layout: TableLayout,
-    /// Whether changes to its rows may omit values because they are TOASTed.
-    pub has_toast: bool,
+    /// Whether the stream may lack values of a row that moves during the dump.
+    pub needs_sweep: bool,
     /// Determines whether, and by which key, logical replicas can split the read of this heap.
     pub sharing: Sharing,
 }

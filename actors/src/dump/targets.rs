@@ -73,7 +73,7 @@ pub(super) async fn resolve_tables(
 ) -> Result<ResolvedTables, DumpError> {
     let mut last = None;
     for target in targets {
-        match hub.reader.resolve_tables(target, names).await {
+        match hub.reader.resolve_current_tables(target, names).await {
             Ok(found) => return Ok(found),
             Err(error) => {
                 let replica = &target.replica.name;

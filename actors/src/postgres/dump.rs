@@ -22,6 +22,7 @@
 //! [`ReadError::is_about_replica`] reports whether another dump source may succeed.
 
 mod applied;
+mod candidates;
 mod error;
 mod facts;
 mod logical_snapshot;
@@ -38,6 +39,7 @@ mod steps;
 
 pub use self::{
     applied::{AppliedLog, PublishedTables, applied_position},
+    candidates::SourceHeaps,
     error::ReadError,
     options::{
         CATCH_UP_TIMEOUT, IDLE_TIMEOUT, IDLE_TRANSACTION_TIMEOUT, LOCK_TIMEOUT, RangeRequest,

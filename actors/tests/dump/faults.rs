@@ -296,7 +296,13 @@ const CHANGES: &[(&str, &str, &str, RangeRetryPolicy)] = &[
         "PGC-E26",
         RangeRetryPolicy::Replan,
     ),
-    ("", "DROP TABLE t", "PGC-E25", RangeRetryPolicy::Fail),
+    ("", "DROP TABLE t", "PGC-E26", RangeRetryPolicy::Replan),
+    (
+        "CREATE TABLE t (id int, v text); ALTER PUBLICATION p ADD TABLE t",
+        "DROP TABLE t",
+        "PGC-E25",
+        RangeRetryPolicy::Fail,
+    ),
 ];
 
 #[tokio::test]

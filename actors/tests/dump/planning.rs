@@ -101,7 +101,7 @@ async fn a_plan_reports_table_sizes_and_its_position() {
             harness.sql.value("SELECT pg_table_size('t')").await
         );
         assert_eq!(
-            (t.row_estimate, t.has_toast, plan.page_bytes),
+            (t.row_estimate, t.needs_sweep, plan.page_bytes),
             (Some(1_000), true, 8_192)
         );
         assert_eq!(
@@ -179,4 +179,32 @@ async fn the_health_check_sees_waiting_and_long_running_statements() {
     assert!(health.longest_statement.is_some());
     harness.run(&["COMMIT"]).await;
     waiting.await.unwrap();
+}
+
+#[tokio::test]
+async fn a_table_without_toast_needs_a_sweep_if_its_updates_are_not_published() {
+    let mut harness = Harness::with_standby(TABLES).await;
+    for (operations, expected) in [("insert, update", false), ("insert, delete", true)] {
+        harness
+            .run(&[&format!(
+                "ALTER PUBLICATION p SET (publish = '{operations}')"
+            )])
+            .await;
+        harness.catch_up().await;
+        let replica = harness.replica(ReplicaKind::Standby).await;
+        let planned = replica.plan(&["other.t".to_owned()]).await.unwrap();
+        assert_eq!(planned.tables[0].needs_sweep, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_foreign_partition_is_omitted_as_in_the_stream() {
+    let mut harness = Harness::with_standby(TABLES).await;
+    harness
+        .run(&["CREATE FOREIGN TABLE archive PARTITION OF root DEFAULT SERVER s"])
+        .await;
+    harness.catch_up().await;
+    let replica = harness.replica(ReplicaKind::Standby).await;
+    let planned = replica.plan(&["public.root".to_owned()]).await.unwrap();
+    assert_eq!((planned.tables.len(), planned.problems.len()), (2, 0));
 }

@@ -65,7 +65,7 @@ async fn out_of_bounds_reversed_and_empty_table_ranges_complete_without_rows() {
     let replica = harness.replica(ReplicaKind::Source).await;
     let (t, e) = (table(&replica, "t").await, table(&replica, "e").await);
     assert_eq!(
-        (e.page_count, e.row_estimate, e.has_toast),
+        (e.page_count, e.row_estimate, e.needs_sweep),
         (0, None, false)
     );
     let beyond = pages(&t, t.page_count, PageRange::OPEN);
@@ -255,7 +255,7 @@ async fn rows_flow_with_flat_memory_and_a_row_above_the_limit_is_refused() {
     .await;
     let replica = harness.replica(ReplicaKind::Source).await;
     let t = table(&replica, "t").await;
-    assert!(t.has_toast && t.byte_count > 200_000_000, "{t:?}");
+    assert!(t.needs_sweep && t.byte_count > 200_000_000, "{t:?}");
     let mut reader = replica.open(whole(&t)).await.unwrap();
     let mut first = None;
     let (mut rows, mut bytes) = (0, 0);

@@ -163,7 +163,7 @@ impl Sources {
             logs,
             routes: OnceLock::new(),
             moves: NamedLocks::default(),
-            secrets: Secrets::new(config.node.data_dir.join("secrets")),
+            secrets: Secrets::of_sources(config),
             configured_names: config.source.keys().cloned().collect(),
             allowlist: SecretAllowlist::new(config),
             configured: config.node.data_dir.join("configured"),

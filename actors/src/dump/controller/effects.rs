@@ -4,9 +4,11 @@
 use std::sync::Arc;
 
 use pgcapture_engine::{
-    cluster::{Command, Dump, DumpCommand, DumpTable, NewLayout, State, TableFailure},
+    cluster::{
+        Command, Dump, DumpCommand, DumpTable, FinishedRange, NewLayout, State, TableFailure,
+    },
     codes,
-    dump::{DumpId, schedule::Effect},
+    dump::{DumpId, Extent, PageRange, schedule::Effect},
 };
 
 use crate::{
@@ -37,7 +39,8 @@ pub(super) async fn run(
                 return Ok(());
             };
             match resolve_table_again(&hub, &state, dump, table, first).await {
-                Ok((found, replica)) => replan(id, index, generation, table, found, replica),
+                Ok(Some((found, replica))) => replan(id, index, generation, table, found, replica),
+                Ok(None) => finish(id, index, generation, table),
                 Err(error) if error.retry_policy == RangeRetryPolicy::Fail => {
                     fail(id, index, generation, error.into())
                 }
@@ -50,14 +53,14 @@ pub(super) async fn run(
 }
 
 /// Looks up the table again. Also returns the logical replica, if any, on which that layout was
-/// found.
+/// found. Returns `None` for a partition that has left its partitioned table and the publication.
 async fn resolve_table_again(
     hub: &Hub,
     state: &State,
     dump: &Dump,
     table: &DumpTable,
     first: Option<String>,
-) -> Result<(ResolvedTable, Option<String>), DumpError> {
+) -> Result<Option<(ResolvedTable, Option<String>)>, DumpError> {
     let (name, pin) = (&table.heap.name, table.wanted.pin());
     let mut targets: Vec<ReadTarget> =
         targets::of_source(state, &dump.source, &dump.consumer, first.as_deref()).map_err(
@@ -72,14 +75,26 @@ async fn resolve_table_again(
         )?;
     targets.retain(|target| pin.is_some() || !target.replica.is_logical());
     let (mut found, spread) =
-        spread::resolve_tables(hub, targets, &[name.to_string()], false).await?;
+        spread::resolve_tables(hub, targets.clone(), &[name.to_string()], false).await?;
     let same = found.tables.iter().position(|found| match pin {
         Some(_) => found.heap.name == *name,
         None => found.heap.oid == table.heap.oid,
     });
     if let Some(index) = same {
         let replica = spread.first().map(str::to_owned);
-        return Ok((found.tables.swap_remove(index), replica));
+        return Ok(Some((found.tables.swap_remove(index), replica)));
+    }
+    // Only the OID identifies a renamed partition, and it differs between logical replicas.
+    if pin.is_none() && table.heap.label != *name {
+        let label = [table.heap.label.to_string()];
+        let (siblings, _) = spread::resolve_tables(hub, targets, &label, false).await?;
+        if siblings.problems.is_empty() {
+            let renamed = siblings
+                .tables
+                .into_iter()
+                .find(|it| it.heap.oid == table.heap.oid);
+            return Ok(renamed.map(|it| (it, None)));
+        }
     }
     let problem = found.problems.into_iter().next();
     Err(problem.unwrap_or_else(|| DumpError {
@@ -107,7 +122,7 @@ fn replan(
     let plan = Box::new(NewLayout {
         heap: found.heap,
         layout: found.layout,
-        needs_sweep: found.has_toast || replica.is_some(),
+        needs_sweep: found.needs_sweep || replica.is_some(),
     });
     let at = clock::now();
     match before.wanted.pin() {
@@ -126,6 +141,25 @@ fn replan(
             plan,
             at,
         },
+    }
+}
+
+/// Finishes a table without further rows.
+fn finish(dump: DumpId, table: u32, generation: u32, before: &DumpTable) -> DumpCommand {
+    tracing::info!(%dump, table = %before.heap.name, "dump skips a partition that has left its table");
+    let since_xid = before.layout.since_xid;
+    let extents = [Extent::Pages(PageRange::ALL), Extent::Sweep { since_xid }];
+    let ranges = extents.map(|extent| FinishedRange {
+        dump,
+        table,
+        generation,
+        extent,
+        row_count: 0,
+        bytes: 0,
+    });
+    DumpCommand::FinishRanges {
+        ranges: ranges.into(),
+        at: clock::now(),
     }
 }
 

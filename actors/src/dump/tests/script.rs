@@ -91,7 +91,7 @@ pub(super) fn resolved_table(oid: u32, filenode: u32, pages_end: u32) -> Resolve
             since_xid: 700,
             planned_at: Lsn(50),
         },
-        has_toast: true,
+        needs_sweep: true,
         sharing: Default::default(),
     }
 }

@@ -98,6 +98,11 @@ impl AppliedLog {
         self.ids == other.ids && self.published == other.published
     }
 
+    /// Asks the source's agent to report that it has reached `at`, which an idle source otherwise does late.
+    pub fn request_progress(&self, at: Lsn) {
+        self.log.request_progress(at);
+    }
+
     /// Returns whether a replica at `position` has every transaction committed before `wanted`.
     pub(super) async fn has_all(&self, position: Checkpoint, wanted: Lsn) -> Result<bool, PgError> {
         if lsn_after(position) >= wanted {

@@ -88,6 +88,7 @@ pub(super) fn preparation(version: u32, options: &ReplicaOptions) -> String {
          JOIN pg_catalog.pg_class c ON c.relname = p.tablename AND c.relnamespace = n.oid \
          WHERE c.oid = $1 OR c.oid IN (SELECT relid FROM pg_catalog.pg_partition_ancestors($1))"
     );
+    // As in changes, a table with `REPLICA IDENTITY FULL` has no key unless its whole primary key is published.
     let is_key = is_key("p.relreplident");
     let then = options.layout_sql("c.relfilenode");
     let now = options.layout_sql("pg_catalog.pg_relation_filenode(c.oid)");
@@ -103,10 +104,11 @@ pub(super) fn preparation(version: u32, options: &ReplicaOptions) -> String {
          PREPARE pgcapture_label (oid) AS \
          SELECT n.nspname, c.relname, {filter} AS row_filter FROM {label}; \
          PREPARE pgcapture_columns (oid) AS \
-         SELECT {format}, {is_key} AS is_key \
+         SELECT {format}, k.is_key AND (p.relreplident <> 'f' OR count(*) FILTER (WHERE k.is_key) OVER () \
+           = (SELECT indnkeyatts FROM pg_catalog.pg_index WHERE indrelid = p.oid AND indisprimary)) AS is_key \
          FROM (SELECT c.oid, c.relreplident, p.* FROM {label}) p JOIN pg_catalog.pg_attribute a \
          ON a.attrelid = p.oid AND a.attnum > 0 AND NOT a.attisdropped \
-         JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
+         JOIN pg_catalog.pg_type t ON t.oid = a.atttypid CROSS JOIN LATERAL (SELECT {is_key} AS is_key) k \
          WHERE {generated} {listed} ORDER BY a.attnum; {types}"
     )
 }

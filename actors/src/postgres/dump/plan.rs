@@ -1,7 +1,6 @@
 //! Plans a dump: the heaps to read, their sizes, and the position at which they were measured.
 //!
-//! All queries run in one snapshot on the dump source, so the source is queried only if it is also
-//! the dump source. A partitioned table expands to its leaves, each labelled with its published
+//! All queries run in one snapshot on the dump source. A partitioned table expands to its leaves, each labelled with its published
 //! name. Only published tables are dumped, because no changes would keep the rows of other tables
 //! up to date.
 
@@ -18,6 +17,7 @@ use super::{
     DumpTable, PlanPosition, ReadError, Replica, ReplicaKind, ReplicaOptions, Sharing, TablePlan,
     TableProblem,
     applied::{applied_position, hash_sql, unusable_replica},
+    candidates::{self, Candidate},
     facts::table_name,
     replica::connect,
     session::{IDENTITY, check_history, identity, unreachable},
@@ -38,34 +38,6 @@ const PARTITION_BOUNDS: &str = "SELECT string_agg(bound, ' ' ORDER BY depth, bou
        OR p.oid IN (SELECT partdefid FROM pg_partitioned_table WHERE partrelid = own.inhparent)) \
      JOIN pg_class s ON s.oid = sibling.inhrelid WHERE p.relispartition) bounds (depth, bound)";
 
-/// A heap of the publication.
-struct Candidate {
-    name: TableName,
-    label: TableName,
-    oid: u32,
-    /// The heap's partition ancestors.
-    ancestors: Vec<TableName>,
-}
-
-impl Candidate {
-    fn read(row: &Row) -> Result<Self, PgError> {
-        let schemas: Vec<String> = row.get("ancestor_schemas")?;
-        let tables: Vec<String> = row.get("ancestor_tables")?;
-        let ancestors = schemas.into_iter().zip(tables);
-        Ok(Self {
-            name: table_name(row)?,
-            label: TableName {
-                schema: row.get("label_schema")?,
-                table: row.get("label_table")?,
-            },
-            oid: row.get("oid")?,
-            ancestors: ancestors
-                .map(|(schema, table)| TableName { schema, table })
-                .collect(),
-        })
-    }
-}
-
 /// The size and properties of a heap. The optional values are `None` if it has just been dropped.
 struct Measurement {
     oid: u32,
@@ -77,7 +49,7 @@ struct Measurement {
     table_bytes: Option<u64>,
     /// -1 if the table has never been analyzed or vacuumed.
     row_estimate: i64,
-    has_toast: bool,
+    needs_sweep: bool,
 }
 
 impl Measurement {
@@ -91,7 +63,7 @@ impl Measurement {
             heap_bytes: row.get("heap_bytes")?,
             table_bytes: row.get("table_bytes")?,
             row_estimate: row.get("row_estimate")?,
-            has_toast: row.get("has_toast")?,
+            needs_sweep: row.get("needs_sweep")?,
         })
     }
 }
@@ -173,16 +145,9 @@ impl<'a> Catalog<'a> {
         let mut problems = self.unreplicated_tables(names).await?;
         for name in names {
             let pattern = TablePattern::lenient(name);
-            let matches = |candidate: &&Candidate| {
-                let names = [&candidate.name, &candidate.label];
-                names
-                    .into_iter()
-                    .chain(&candidate.ancestors)
-                    .any(|name| pattern.matches(&name.schema, &name.table))
-            };
             let found: Vec<u32> = candidates
                 .iter()
-                .filter(matches)
+                .filter(|it| it.matches(&pattern))
                 .map(|each| each.oid)
                 .collect();
             if found.is_empty() {
@@ -241,26 +206,9 @@ impl<'a> Catalog<'a> {
         })
     }
 
-    /// Lists the publication's heaps, ordered by label and name.
     async fn candidates(&mut self) -> Result<Vec<Candidate>, PgError> {
-        let ancestors = "FROM pg_partition_ancestors(h.oid) t JOIN pg_class a ON a.oid = t.relid \
-             JOIN pg_namespace an ON an.oid = a.relnamespace WHERE h.relispartition ORDER BY a.oid";
-        let sql = format!(
-            "SELECT DISTINCT hn.nspname, h.relname, ln.nspname AS label_schema, l.relname AS label_table, h.oid, \
-             ARRAY(SELECT an.nspname {ancestors}) AS ancestor_schemas, \
-             ARRAY(SELECT a.relname {ancestors}) AS ancestor_tables \
-             FROM {} p \
-             JOIN pg_namespace ln ON ln.nspname = p.schemaname \
-             JOIN pg_class l ON l.relname = p.tablename AND l.relnamespace = ln.oid \
-             CROSS JOIN LATERAL (SELECT l.oid AS oid WHERE l.relkind <> 'p' \
-               UNION SELECT relid FROM pg_partition_tree(l.oid) WHERE isleaf) heap \
-             JOIN pg_class h ON h.oid = heap.oid JOIN pg_namespace hn ON hn.oid = h.relnamespace \
-             ORDER BY 3, 4, 1, 2",
-            self.options.published_sql(self.connection.server_version())
-        );
-        let rows = self.connection.query(&sql, &[]).await?;
-        let candidates = rows.iter().map(Candidate::read);
-        let mut candidates = candidates.collect::<Result<Vec<_>, _>>()?;
+        let published = self.options.published_sql(self.connection.server_version());
+        let mut candidates = candidates::list(&mut self.connection, &published).await?;
         if let Some(applied) = &self.options.applied {
             candidates.retain(|it| applied.published.has(&it.label));
         }
@@ -327,12 +275,16 @@ impl<'a> Catalog<'a> {
         let sql = format!(
             "SELECT c.oid, {} AS filenode, c.relkind, c.relpersistence, \
              pg_relation_size(c.oid) AS heap_bytes, pg_table_size(c.oid) AS table_bytes, \
-             c.reltuples::int8 AS row_estimate, c.reltoastrelid <> 0 AS has_toast, \
+             c.reltuples::int8 AS row_estimate, c.reltoastrelid <> 0 \
+               OR EXISTS (SELECT FROM pg_publication WHERE pubname = $2::name AND NOT pubupdate) AS needs_sweep, \
              has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(c.relnamespace, 'USAGE') AS can_select \
              FROM pg_class c WHERE c.oid = ANY ($1)",
             self.options.layout_sql("pg_relation_filenode(c.oid)")
         );
-        let rows = self.connection.query(&sql, &[&oids]).await?;
+        let rows = self
+            .connection
+            .query(&sql, &[&oids, &self.options.publication])
+            .await?;
         rows.iter().map(Measurement::read).collect()
     }
 
@@ -433,7 +385,7 @@ fn measured(
         page_count: u32::try_from(heap_bytes / u64::from(page_bytes.max(1))).unwrap_or(u32::MAX),
         byte_count: measurement.table_bytes.unwrap_or_default(),
         row_estimate: u64::try_from(measurement.row_estimate).ok(),
-        has_toast: measurement.has_toast,
+        needs_sweep: measurement.needs_sweep,
         sharing: Sharing::default(),
     })
 }

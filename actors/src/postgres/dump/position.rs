@@ -260,6 +260,11 @@ pub(super) async fn missing(session: &mut Session, request: &RangeRequest) -> Re
             table,
             message: format!("it was renamed to {name}"),
         },
+        // The dump of the partitioned table can continue without it.
+        Err(_) if request.heap.label != table => ReadError::Changed {
+            table,
+            message: "the partition was dropped".to_owned(),
+        },
         Err(_) => ReadError::Missing { table },
     }
 }

@@ -68,9 +68,9 @@ pub struct DumpTable {
     pub byte_count: u64,
     /// The estimate from the last ANALYZE or VACUUM; `None` if neither has run.
     pub row_estimate: Option<u64>,
-    /// Whether the heap has a TOAST table. Changes may omit TOASTed values, so a row that moves
-    /// from an unread page to an already read page is completed only by the final sweep.
-    pub has_toast: bool,
+    /// Whether changes may omit TOASTed values, or the publication omits updates. A row that moves
+    /// from an unread page to an already read page is then completed only by the final sweep.
+    pub needs_sweep: bool,
     /// Set only for a logical replica.
     pub sharing: Sharing,
 }

@@ -13,7 +13,11 @@ use pgcapture_actors::{
 };
 use pgcapture_cluster::routes::Routes;
 use pgcapture_config::config::Config;
-use pgcapture_engine::{cluster::Replica, slot::history::History, tables::pattern::TablePattern};
+use pgcapture_engine::{
+    cluster::{Replica, ReplicaKind},
+    slot::history::History,
+    tables::pattern::TablePattern,
+};
 
 use crate::sources::Secrets;
 
@@ -29,6 +33,7 @@ pub fn reader(config: &Config, consensus: Arc<dyn Consensus>, routes: Routes) ->
     let login = Login {
         consensus,
         secrets,
+        source_secrets: Secrets::of_sources(config),
         routes,
     };
     PostgresReader::new(Arc::new(login), limits)
@@ -38,6 +43,7 @@ pub fn reader(config: &Config, consensus: Arc<dyn Consensus>, routes: Routes) ->
 struct Login {
     consensus: Arc<dyn Consensus>,
     secrets: Secrets,
+    source_secrets: Secrets,
     routes: Routes,
 }
 
@@ -48,6 +54,25 @@ impl ReplicaConfigs for Login {
             .secrets
             .connection(&replica.name, &replica.url, password);
         config.map_err(|error| error.to_string())
+    }
+
+    fn upstream(&self, ReadTarget { replica, source }: &ReadTarget) -> Option<postgres::Config> {
+        let is_follower = self
+            .consensus
+            .state()
+            .borrow()
+            .follower(&replica.name)
+            .is_ok();
+        if !source.has_database() || (replica.kind != ReplicaKind::Standby && !is_follower) {
+            return None;
+        }
+        let config =
+            self.source_secrets
+                .connection(&source.name, &source.url, source.password.as_ref());
+        let config = config.inspect_err(|error| {
+ tracing::warn!(source = source.name, %error, "cannot check a dump's tables on the source");
+});
+        config.ok().map(postgres::Config::on_primary)
     }
 
     fn applied(&self, ReadTarget { replica, source }: &ReadTarget) -> AppliedLog {

@@ -28,6 +28,10 @@ impl Secrets {
         Self { directory }
     }
 
+    pub(crate) fn of_sources(config: &Config) -> Self {
+        Self::new(config.node.data_dir.join("secrets"))
+    }
+
     /// Replicas use a separate directory, because a replica and a source may have the same name.
     pub(crate) fn of_replicas(config: &Config) -> Self {
         Self::new(config.node.data_dir.join("replica_secrets"))

@@ -154,7 +154,7 @@ fn an_open_ended_range_extends_past_the_last_page() {
 fn a_range_is_handed_out_once() {
     on_node_runtime(async {
         let node = Node::start().await;
-        node.reader.has_toast.store(true, Ordering::SeqCst);
+        node.reader.needs_sweep.store(true, Ordering::SeqCst);
         let ranges = [(0, 49), (50, 99)];
         let infos = ranges.map(|(first, last)| info(first, last));
         node.schedule("shop", infos.to_vec()).await.unwrap();

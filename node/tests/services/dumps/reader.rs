@@ -33,7 +33,7 @@ pub(crate) struct ScriptedReader {
     /// Errors that the next `open` calls return, in order.
     pub(crate) failures: Mutex<Vec<&'static ErrorCode>>,
     /// Whether the table has TOASTed values, so that a dump ends with a sweep.
-    pub(crate) has_toast: AtomicBool,
+    pub(crate) needs_sweep: AtomicBool,
     /// Sources that lack the `orders` table.
     pub(crate) without_orders: Mutex<Vec<String>>,
     /// Records each `open` call.
@@ -55,7 +55,7 @@ pub(crate) fn name(table: &str) -> TableName {
     }
 }
 
-fn table(heap: &str, label: &str, has_toast: bool) -> ResolvedTable {
+fn table(heap: &str, label: &str, needs_sweep: bool) -> ResolvedTable {
     ResolvedTable {
         heap: Heap {
             name: name(heap),
@@ -71,7 +71,7 @@ fn table(heap: &str, label: &str, has_toast: bool) -> ResolvedTable {
             since_xid: 700,
             planned_at: Lsn(1),
         },
-        has_toast,
+        needs_sweep,
         sharing: Default::default(),
     }
 }
@@ -88,8 +88,8 @@ impl RowReader for ScriptedReader {
             !without.contains(&at.source.name)
         };
         let mut found = ResolvedTables::default();
-        let has_toast = self.has_toast.load(Ordering::SeqCst);
-        let table = |heap, label| table(heap, label, has_toast);
+        let needs_sweep = self.needs_sweep.load(Ordering::SeqCst);
+        let table = |heap, label| table(heap, label, needs_sweep);
         for requested in tables {
             match requested.as_str() {
                 "public.orders" | "public.*" if has_orders => {
