@@ -16,6 +16,7 @@ pub mod frames;
 mod mapping;
 mod predicate;
 pub mod progress;
+pub mod request;
 pub mod rules;
 pub mod settings;
 pub mod stamp;

@@ -135,11 +135,7 @@ impl Definition {
             return Err(SinkError::option("dead_letter_secret", reason));
         }
         if let Some(url) = &settings.dead_letter {
-            let letters = require_kind("dead_letter", url)?;
-            if !letters.formats.contains(&Format::Json) || *url == settings.to {
-                let reason = "it must be a file:, s3:, kafka: or https: URL other than the sink's destination";
-                return Err(SinkError::option("dead_letter", reason));
-            }
+            check_dead_letter(url, &settings.to)?;
         }
         Ok(Self {
             kind,
@@ -274,10 +270,7 @@ impl Definition {
         let Some(url) = &self.settings.dead_letter else {
             return Ok(None);
         };
-        let to = &self.settings.to;
-        let is_same_server =
-            (url.scheme(), url.host(), url.port()) == (to.scheme(), to.host(), to.port());
-        let mut options = match is_same_server {
+        let mut options = match is_same_server(url, &self.settings.to) {
             true => self.options.clone(),
             false => Options::new(),
         };
@@ -302,6 +295,27 @@ impl Definition {
             writer: self.writer.clone(),
         }
     }
+}
+
+fn is_same_server(one: &Url, other: &Url) -> bool {
+    (one.scheme(), one.host(), one.port()) == (other.scheme(), other.host(), other.port())
+}
+
+/// `to` is the sink's own destination.
+fn check_dead_letter(url: &Url, to: &Url) -> Result<(), SinkError> {
+    let is_own = url.as_str().trim_end_matches('/') == to.as_str().trim_end_matches('/');
+    let reason = if is_own
+        || !require_kind("dead_letter", url)?
+            .formats
+            .contains(&Format::Json)
+    {
+        "it must be a file:, s3:, kafka: or https: URL other than the sink's destination"
+    } else if url.scheme() == "s3" && !is_same_server(url, to) {
+        "only a sink that writes to the same bucket has credentials for it; use a file: URL instead"
+    } else {
+        return Ok(());
+    };
+    Err(SinkError::option("dead_letter", reason))
 }
 
 async fn configure(

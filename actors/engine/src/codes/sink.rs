@@ -166,7 +166,8 @@ pub const STALE: ErrorCode = ErrorCode {
     text: "The target may differ from the source, for example after a gap or a statement that rewrote \
            rows. A resync dumps the tables again and then removes older rows. It needs a dump source.",
     next: "run `pgcapture sink resync NAME`, after adding a dump source if there is none \
-           (PGC-E01), and after correcting any rows that the sink rejects (PGC-K12); or accept the difference with `pgcapture sink resync NAME --dismiss`",
+           (PGC-E01), and after correcting any rows that the sink rejects (PGC-K12); or accept the difference with `pgcapture sink resync NAME --dismiss`, \
+           after `--cancel` if the resync has been approved",
 };
 
 pub const NOT_RUNNING: ErrorCode = ErrorCode {

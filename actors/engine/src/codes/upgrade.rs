@@ -37,7 +37,7 @@ pub const WRONG_STATE: ErrorCode = ErrorCode {
            and that no initial copy or dump of the source is in progress, because their snapshots belong \
            to one database.",
     next: "check the upgrade's state: pgcapture upgrade status SOURCE; if the message names an initial copy \
-           or a dump, wait for it or cancel it; for a sink's dump, use pgcapture sink resync NAME --dismiss",
+           or a dump, wait for it or cancel it; for a sink's dump, use pgcapture sink resync NAME --cancel",
 };
 
 pub const LEFT_BEHIND: ErrorCode = ErrorCode {

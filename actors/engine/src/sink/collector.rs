@@ -32,7 +32,8 @@ use super::{
     former_rules,
     frames::{Delivery, Message},
     mapping::{Growth, HashKey, Mapped, Mapping},
-    progress::{DETACHED, Moved, Request},
+    progress::Moved,
+    request::{Hold, Request},
     rules::Rules,
     settings::{OnTruncate, Settings},
     table::Table,
@@ -563,29 +564,15 @@ impl Collector {
         Ok(())
     }
 
-    fn request(&mut self, table: Option<TableName>, reason: String, after: Lsn) {
-        self.open.work.requests.push(Request {
-            table,
-            reason,
-            after,
-            is_approved: self.options.settings.resyncs_automatically,
-        });
-    }
-
     /// A gap arrives first without its end (`to` is zero), and again once the source continues. A dump
     /// before the end would have to be repeated, so the first message only lists the tables as stale.
     fn request_after_gap(&mut self, cause: &str, at: Lsn, to: Lsn) {
         let reason = format!("the stream has a gap ({cause})");
-        if to == Lsn::ZERO {
-            self.open.work.requests.push(Request {
-                table: None,
-                reason: format!("{reason}; {UNACCEPTED_GAP}"),
-                after: at,
-                is_approved: false,
-            });
-        } else {
-            self.request(None, reason, at.max(to));
-        }
+        let is_automatic = self.options.settings.resyncs_automatically;
+        self.open.work.requests.push(match to == Lsn::ZERO {
+            true => Request::new(None, &format!("{reason}; {UNACCEPTED_GAP}"), at, false),
+            false => Request::new(None, &reason, at.max(to), is_automatic),
+        });
     }
 
     /// Starts new work with `bodies`. Returns whether there are any.
@@ -687,12 +674,7 @@ impl Collector {
         } else if self.tables.has_lost_type(schema) {
             "values are written in binary format, because the source no longer has their type"
         } else if schema.lost_partition {
-            return Some(Request {
-                table: Some(name.clone()),
-                reason: DETACHED.to_owned(),
-                after,
-                is_approved: false,
-            });
+            return Some(Request::held(name.clone(), Hold::DetachedPartition, after));
         } else {
             return None;
         };

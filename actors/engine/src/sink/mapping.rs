@@ -532,9 +532,9 @@ fn masked_column(column: &Column, mask: Option<&Mask>, hash_key: Option<&HashKey
             let existing = column.existing_rows_value.as_ref();
             let mask = format!("hash {} {}", column.type_oid, column.type_modifier);
             match existing {
-                // The sink would hash another text than PostgreSQL's, so the column has an unknown default.
+                // The sink would hash another text than PostgreSQL's.
                 Some(_) if !column.has_portable_text() => Column {
-                    default_expression: Some("NULL::text".to_owned()),
+                    hides_existing_rows_value: true,
                     ..as_text(mask, None)
                 },
                 _ => as_text(mask, existing.and_then(|text| hash(hash_key, text))),

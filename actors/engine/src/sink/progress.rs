@@ -1,7 +1,6 @@
 //! What the cluster state records about a running sink: its stale tables and their resync.
 //!
-//! A *request* records that a table, or every table, may differ from the source. A dump claims the
-//! requests that it covers. When it has ended, the sink removes older rows and then the requests.
+//! A dump claims the [`Request`]s that it covers. When it has ended, the sink removes older rows and then the requests.
 //!
 //! # Invariants
 //!
@@ -14,12 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::{event::Event, rules::Rules, settings::Settings};
+use super::{
+    event::Event,
+    request::{DIFFERS, Hold, Request},
+    rules::Rules,
+};
 use crate::{
-    apply::{
-        effects::StaleTable,
-        verify::{TableReport, VerifyResult},
-    },
+    apply::verify::{TableReport, VerifyResult},
     checkpoint::Checkpoint,
     cluster::{Dump, DumpState, OptionChanges, Options},
     delivery::dump_marks::DumpMarks,
@@ -42,17 +42,7 @@ const MISSING_MAX: usize = 200;
 
 const REASON_CHARS_MAX: usize = 200;
 
-/// The reason of a request that only `sink resync` may approve. The table may be a detached partition
-/// or a copy of a table whose values are masked.
-const MAY_LEAK: &str =
-    "the table has rows under a new name, and no column rule or filter of the sink matches it";
-
-/// Another such reason. Old partitions are often removed from the source while the target should keep them.
-pub(super) const DETACHED: &str = "a partition was detached, and the target still has its rows";
-
 const MOVED: &str = "the table was renamed or replaced while a resync was pending";
-
-const DIFFERS: &str = "`sink verify` found differences";
 
 const REQUEST_PREFIX: &str = "stale-";
 const DUMP: &str = "dump";
@@ -68,80 +58,6 @@ pub const ONLY_DUMP_ROWS: Checkpoint = Checkpoint::new(Lsn::ZERO, 0);
 #[must_use]
 pub fn last_change(stored: Option<Checkpoint>) -> Option<Checkpoint> {
     stored.filter(|it| *it != ONLY_DUMP_ROWS)
-}
-
-/// A need to dump tables again. Stored as JSON, so fields may only be added.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Request {
-    /// `None` for all tables of the sink.
-    pub table: Option<TableName>,
-    pub reason: String,
-    /// Only a dump at or after this position satisfies the request.
-    pub after: Lsn,
-    /// Whether a dump may start for it. Otherwise it waits for `sink resync`.
-    pub is_approved: bool,
-}
-
-impl Request {
-    /// Returns the request for a table that has rows which the stream lacks, if the sink writes it.
-    /// `published` is the name that these rows have in the stream.
-    #[must_use]
-    pub fn for_stale(
-        stale: &StaleTable,
-        published: TableName,
-        after: Lsn,
-        settings: &Settings,
-    ) -> Option<Self> {
-        let has_joined = !stale.publication.is_empty() && published == stale.name;
-        let reason = "the table has rows that the stream lacks";
-        let is_selected = settings.rules.selects(&published);
-        is_selected.then(|| Self::for_table(published, has_joined, reason, after, settings))
-    }
-
-    /// `is_unseen` is set if the sink may not have written the table's rows under any name.
-    pub(super) fn for_table(
-        table: TableName,
-        is_unseen: bool,
-        reason: &str,
-        after: Lsn,
-        settings: &Settings,
-    ) -> Self {
-        let may_leak = is_unseen && settings.rules.is_exempt(&table);
-        Self {
-            table: Some(table),
-            reason: if may_leak { MAY_LEAK } else { reason }.to_owned(),
-            after,
-            is_approved: settings.resyncs_automatically && !may_leak,
-        }
-    }
-
-    /// Returns whether automatic requests that cover this one must wait too.
-    fn is_held(&self) -> bool {
-        self.hold().is_some()
-    }
-
-    fn hold(&self) -> Option<&'static str> {
-        let mut holds = [MAY_LEAK, DETACHED].into_iter();
-        holds.find(|it| !self.is_approved && self.reason.starts_with(it))
-    }
-
-    /// Takes the place of an older request that this one covers.
-    fn absorb(&mut self, older: Self) {
-        self.after = self.after.max(older.after);
-        // The approval of one table must not start the dump of another that is held.
-        self.is_approved |= older.is_approved && (older.table == self.table || !self.is_held());
-        // Of two holds, the longer reason also names the requests that wait with it.
-        let keeps_hold =
-            older.is_held() && (!self.is_held() || older.reason.len() > self.reason.len());
-        // A later verification would remove a request with the reason `DIFFERS`.
-        if self.reason == DIFFERS || (keeps_hold && !self.is_approved) {
-            self.reason = older.reason;
-        }
-    }
-
-    fn covers(&self, table: Option<&TableName>) -> bool {
-        self.table.is_none() || self.table.as_ref() == table
-    }
 }
 
 /// A table that has this name from now on.
@@ -220,11 +136,13 @@ impl Progress {
             .iter()
             .filter(|(name, _)| name.starts_with(REQUEST_PREFIX));
         let requests = requests.map(|(name, value)| {
-            let request = serde_json::from_str(value).unwrap_or_else(|error| Request {
-                table: None,
-                reason: format!("a stored request is unreadable: {error}"),
-                after: Lsn::ZERO,
-                is_approved: false,
+            let request = serde_json::from_str(value).unwrap_or_else(|error| {
+                Request::new(
+                    None,
+                    &format!("a stored request is unreadable: {error}"),
+                    Lsn::ZERO,
+                    false,
+                )
             });
             (name.clone(), request)
         });
@@ -296,17 +214,13 @@ impl Progress {
     /// request for the next dump already covers the table.
     #[must_use]
     pub fn listing(&self, table: &TableName, reason: &str) -> Option<Request> {
-        // A running verification may remove the listing of an earlier one.
-        let lasts = |it: &Request| it.reason != DIFFERS || reason == DIFFERS;
+        // A running verification may remove the listing of an earlier one. A hold alone does not name the new cause.
+        let lasts =
+            |it: &Request| (it.reason != DIFFERS || reason == DIFFERS) && !it.reason.is_empty();
         let is_listed = self
             .unclaimed()
             .any(|(_, it)| it.covers(Some(table)) && lasts(it));
-        (!is_listed).then(|| Request {
-            table: Some(table.clone()),
-            reason: reason.to_owned(),
-            after: Lsn::ZERO,
-            is_approved: false,
-        })
+        (!is_listed).then(|| Request::new(Some(table.clone()), reason, Lsn::ZERO, false))
     }
 
     /// Returns the changes that list the tables in which a verification has found differences, and
@@ -327,7 +241,10 @@ impl Progress {
         };
         let is_settled = |request: &Request| {
             let is_equal = with(VerifyResult::Equal).any(|it| request.table.as_ref() == Some(it));
-            is_equal && !request.is_approved && request.reason == DIFFERS
+            is_equal
+                && !request.is_approved
+                && request.holds.is_empty()
+                && request.reason == DIFFERS
         };
         let settled = self.unclaimed().filter(|(_, request)| is_settled(request));
         let mut changes = removals(settled.map(|(name, _)| name));
@@ -356,15 +273,9 @@ impl Progress {
         let may_merge = self.requests.len() + requests.len() > REQUESTS_MAX;
         for request in requests {
             let table = request.table.as_ref().filter(|_| !may_merge);
-            let holds = held.iter().filter(|it| table.is_none() || it.covers(table));
-            let hold = holds
-                .filter_map(Request::hold)
-                .max_by_key(|it| *it == MAY_LEAK);
-            if let Some(hold) = hold.filter(|it| request.hold() != Some(it)) {
-                // The operator must not dismiss a gap in the belief that it is only a detached partition.
-                request.reason = format!("{hold}; also, {}", request.reason);
-                request.is_approved = false;
-            }
+            let covered = held.iter().filter(|it| table.is_none() || it.covers(table));
+            let holds: Vec<_> = covered.flat_map(|it| it.holds.iter().copied()).collect();
+            request.hold(holds);
         }
     }
 
@@ -372,7 +283,7 @@ impl Progress {
     fn held_under(&self, rules: &Rules) -> Vec<Request> {
         let has_rule = |it: &Request| it.table.as_ref().is_some_and(|it| !rules.is_exempt(it));
         let held = self.requests.values().filter(|it| it.is_held());
-        held.filter(|it| it.reason.contains(DETACHED) || !has_rule(it))
+        held.filter(|it| it.holds.contains(&Hold::DetachedPartition) || !has_rule(it))
             .cloned()
             .collect()
     }
@@ -400,7 +311,7 @@ impl Progress {
     ) -> OptionChanges {
         self.hold(&mut requests, &self.held_under(rules));
         let all = self.requests.values().cloned().chain(requests);
-        let mut changes = self.dismiss();
+        let mut changes = removals(self.requests.keys().chain([&DUMP.to_owned()]));
         changes.extend(Self::default().add(all.collect(), nonce));
         changes
     }
@@ -411,7 +322,6 @@ impl Progress {
     pub fn add(&self, requests: Vec<Request>, nonce: u64) -> OptionChanges {
         let (mut after, mut changes) = (self.clone(), OptionChanges::new());
         for (mut request, index) in requests.into_iter().zip(0..) {
-            request.reason = request.reason.chars().take(REASON_CHARS_MAX).collect();
             let is_for_all = after
                 .unclaimed()
                 .any(|(_, it)| it.table.is_none() && (it.is_approved || !request.is_approved));
@@ -429,6 +339,7 @@ impl Progress {
                 after.requests.remove(&name);
                 changes.insert(name, None);
             }
+            request.reason = request.reason.chars().take(REASON_CHARS_MAX).collect();
             let name = format!("{REQUEST_PREFIX}{:016x}", nonce.wrapping_add(index));
             changes.insert(name.clone(), json(&request));
             after.requests.insert(name, request);
@@ -448,24 +359,47 @@ impl Progress {
             let affects_requests = !self.requests.is_empty()
                 && (table.is_certain
                     || heaps.any(|it| (it.label == table.name) != (it.oid == table.oid)));
-            let hold = self
+            let is_approved = was_missing || is_resyncing;
+            let mut request = Request::new(Some(table.name), MOVED, after, is_approved);
+            let held = self
                 .requests
                 .values()
-                .find(|it| it.is_held() && it.covers(former));
-            (was_missing || affects_requests).then(|| Request {
-                table: Some(table.name),
-                reason: hold.map_or(MOVED, |it| &it.reason).to_owned(),
-                after,
-                is_approved: (was_missing || is_resyncing) && hold.is_none(),
-            })
+                .filter(|it| it.is_held() && it.covers(former));
+            request.hold(held.flat_map(|it| it.holds.iter().copied()));
+            (was_missing || affects_requests).then_some(request)
         });
         requests.collect()
     }
 
-    /// Returns the changes that remove all requests and forget their dump.
+    /// Returns the changes that remove the requests which wait for `sink resync`. A running resync continues.
     #[must_use]
     pub fn dismiss(&self) -> OptionChanges {
-        removals(self.requests.keys().chain([&DUMP.to_owned()]))
+        let waiting = self.requests.iter().filter(|(_, it)| !it.is_approved);
+        removals(waiting.map(|(name, _)| name))
+    }
+
+    /// Returns the changes that forget the claimed dump, and make all requests wait for `sink resync`.
+    #[must_use]
+    pub fn cancel(&self) -> OptionChanges {
+        self.withdraw(|_| true)
+    }
+
+    /// Like [`Self::cancel`], but only for the requests of the claimed dump.
+    #[must_use]
+    pub fn cancel_claimed(&self) -> OptionChanges {
+        self.withdraw(|name| self.is_claimed(name))
+    }
+
+    fn withdraw(&self, is_chosen: impl Fn(&str) -> bool) -> OptionChanges {
+        let chosen = self.requests.iter().filter(|(name, _)| is_chosen(name));
+        let waiting = chosen.map(|(name, request)| {
+            let request = Request {
+                is_approved: false,
+                ..request.clone()
+            };
+            (name.clone(), json(&request))
+        });
+        waiting.chain([(DUMP.to_owned(), None)]).collect()
     }
 
     /// Returns the dump to start, if a request is approved and no dump is claimed.

@@ -76,6 +76,9 @@ pub struct Column {
     pub default_expression: Option<String>,
     /// The value, in text format, of the rows that existed when the column was added.
     pub existing_rows_value: Option<String>,
+    /// Whether those rows have a value that a mask makes unknown. `ColumnSchema` has no such field.
+    #[serde(skip)]
+    pub hides_existing_rows_value: bool,
     /// Describes the mask, and the source type if the values depend on it. Stored values are outdated
     /// if it changes. `ColumnSchema` has no such field.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -155,8 +158,17 @@ impl Column {
             is_not_null: column.not_null,
             default_expression: column.default_expression.clone(),
             existing_rows_value: column.existing_rows_value.clone(),
+            hides_existing_rows_value: false,
             mask: None,
         }
+    }
+
+    /// Returns whether the rows that existed when the column was added may have got a value from a default.
+    #[must_use]
+    pub const fn may_fill_existing_rows(&self) -> bool {
+        self.existing_rows_value.is_some()
+            || self.hides_existing_rows_value
+            || self.default_expression.is_some()
     }
 
     /// Returns the precision and scale of a `numeric` that declares them. The scale can be negative.

@@ -87,6 +87,7 @@ pub(super) fn stored_column(column: &Column) -> Column {
     Column {
         default_expression: None,
         existing_rows_value: None,
+        hides_existing_rows_value: false,
         ..column.clone()
     }
 }

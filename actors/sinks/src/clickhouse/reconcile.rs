@@ -401,9 +401,7 @@ fn add_slot(
         }
         None => {
             slot.target.is_nullable = true;
-            let has_value = column.existing_rows_value.is_some()
-                || column.default_expression.is_some()
-                || column.is_not_null;
+            let has_value = column.may_fill_existing_rows() || column.is_not_null;
             (slot, !has_value)
         }
     }

@@ -303,7 +303,7 @@ impl RowEncoder<'_> {
                 result.map_err(|unfit| {
                     format!(
                         "the column \"{}\" has {unfit}, which the ClickHouse type {} cannot hold; \
-                         add {}.{0} to the option text_columns",
+                         add {}.{0} to the option text_columns, and keep its other entries",
                         column.name, field.target, table.name
                     )
                 })?;

@@ -106,7 +106,7 @@ fn is_added(
     if before.fields.iter().any(|it| it.number > field.number) {
         return stale("existed before, but is not in the latest files");
     }
-    if column.existing_rows_value.is_none() && column.default_expression.is_some() {
+    if column.existing_rows_value.is_none() && column.may_fill_existing_rows() {
         return stale("was added with a default that the stream lacks");
     }
     Ok(true)

@@ -18,6 +18,8 @@ pub(super) struct Resync {
     next_step: Instant,
     /// The number of dumps in a row that left requests.
     failed_dumps: u32,
+    /// When the target first failed to remove the rows that are older than the claimed dump.
+    end_failing_since: Option<Instant>,
 }
 
 impl Resync {
@@ -28,6 +30,7 @@ impl Resync {
             backoff: Backoff::new(FIRST_DELAY, DELAY_MAX),
             next_step: Instant::now(),
             failed_dumps: 0,
+            end_failing_since: None,
         }
     }
 
@@ -38,6 +41,9 @@ impl Resync {
         retry: &mut Retry,
     ) -> Result<(), SinkError> {
         let progress = self.host.progress();
+        if progress.claim.is_none() {
+            self.end_failing_since = None;
+        }
         if progress.requests.is_empty() && progress.claim.is_none() {
             self.backoff.reset();
             self.report(None);
@@ -54,6 +60,10 @@ impl Resync {
                 return Ok(());
             }
             if let Some(error) = target.write_ends(outcome.ends, retry).await? {
+                let since = self.end_failing_since.get_or_insert_with(Instant::now);
+                if since.elapsed() >= retry.limit {
+                    self.host.save(progress.cancel_claimed()).await?;
+                }
                 self.report(Some(error));
                 return Ok(());
             }

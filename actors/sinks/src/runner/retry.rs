@@ -23,7 +23,7 @@ const IDLE_RESET: Duration = Duration::from_secs(60);
 
 pub(super) struct Retry {
     sink: String,
-    limit: Duration,
+    pub(super) limit: Duration,
     backoff: Backoff,
     failing_since: Option<Instant>,
     idle_since: Option<Instant>,

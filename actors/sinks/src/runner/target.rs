@@ -16,7 +16,8 @@ use pgcapture_engine::{
         collector::Work,
         error::SinkError,
         event::{Batch, Body, DeadLetter, Event},
-        progress::{ONLY_DUMP_ROWS, Progress, Request, last_change},
+        progress::{ONLY_DUMP_ROWS, Progress, last_change},
+        request::Request,
         table::Table,
     },
 };
@@ -71,12 +72,7 @@ impl Requests {
     }
 
     fn request(&self, table: Option<TableName>, reason: &str, after: Lsn) -> Request {
-        Request {
-            table,
-            reason: reason.to_owned(),
-            after,
-            is_approved: self.is_automatic,
-        }
+        Request::new(table, reason, after, self.is_automatic)
     }
 }
 
@@ -444,7 +440,10 @@ impl TargetWriter {
                         let reason = events.first().map_or("", |(_, reason)| reason);
                         SinkError::new(
                             &sink::ROW_REJECTED,
-                            format!("{}: {reason}", first.to_error()),
+                            format!(
+                                "{}; its dead letter was rejected too, so set dead_letter to a file: URL: {reason}",
+                                first.to_error()
+                            ),
                         )
                     }
                 },

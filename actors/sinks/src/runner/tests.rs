@@ -445,6 +445,23 @@ async fn a_resync_whose_end_cannot_be_written_is_retried_and_does_not_block_new_
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_resync_whose_end_keeps_failing_waits_for_a_command_after_the_retry_limit() {
+    let shared = Shared::new(4, []);
+    shared.run(&[]).await;
+    shared.world().position = None;
+    shared.world().dump = Some(Arc::new(finished_dump(Lsn(4))));
+    shared.world().denies_dump_ends = true;
+    let status = shared.run(&[("retry_for", "2m")]).await;
+    assert_eq!(status.resync_error.unwrap().code.code, "PGC-K06");
+    assert_eq!(
+        (status.state, shared.progress().claim),
+        (State::Running, None)
+    );
+    let requests: Vec<_> = shared.progress().requests.into_values().collect();
+    assert!(matches!(&requests[..], [it] if !it.is_approved));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_session_notices_a_loss_that_the_cluster_state_would_not_show() {
     let shared = Shared::new(9, [Response::Stores, Response::IsEmptied]);
     shared.run(&[]).await;

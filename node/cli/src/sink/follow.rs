@@ -36,7 +36,7 @@ const FIRST_RETRIES_MAX: Duration = Duration::from_secs(5);
 pub(super) enum Goal {
     Running,
     /// The sink runs, and has no approved stale table left. The sink's option `retry_for` limits the
-    /// wait for a failing target. A failing dump is retried until it is dismissed.
+    /// wait for a failing target. A failing dump is retried until it is cancelled.
     Resynced,
 }
 
@@ -114,7 +114,7 @@ pub(super) async fn until(global: &Global, name: &str, goal: Goal) -> Result<Sin
         ));
         if goal == Goal::Resynced {
             output::stderr(&format!(
-                "  or cancel its dump with: pgcapture sink resync {name} --dismiss\n"
+                "  or cancel its dump with: pgcapture sink resync {name} --cancel\n"
             ));
         }
         Err(Failure::interrupted())
@@ -189,7 +189,7 @@ impl Watcher<'_> {
             self.active_at = Instant::now();
         }
         let (waited, timeout) = (self.active_at.elapsed(), self.global.timeout.0);
-        // The dump's last state distinguishes a finished resync from a dismissed one, and may arrive later.
+        // The dump's last state distinguishes a finished resync from a cancelled one, and may arrive later.
         let has_dump_ended = status.dump.as_ref().is_none_or(DumpView::has_ended);
         let is_reached = self.goal.judge(sink, waited, timeout)? && has_dump_ended;
         if is_resync && is_reached {
@@ -208,7 +208,7 @@ impl Watcher<'_> {
     }
 }
 
-/// Describes a resync that has ended. Fails if another command dismissed it.
+/// Describes a resync that has ended. Fails if another command cancelled it.
 fn summary(progress: &SinkProgressView) -> Result<String, Failure> {
     let name = &progress.sink.name;
     match &progress.dump {

@@ -16,14 +16,17 @@ pub struct ResyncArgs {
     #[command(flatten)]
     sink: SinkName,
     /// Tables or patterns to dump (default: all tables of the sink); may be repeated.
-    #[arg(long, value_name = "TABLE", conflicts_with_all = ["stale", "dismiss"])]
+    #[arg(long, value_name = "TABLE", conflicts_with_all = ["stale", "dismiss", "cancel"])]
     tables: Vec<String>,
     /// Dump only the tables that `sink show` lists as stale.
-    #[arg(long, conflicts_with = "dismiss")]
+    #[arg(long, conflicts_with_all = ["dismiss", "cancel"])]
     stale: bool,
-    /// Accept that the stale tables may differ from the source, and cancel their dump.
-    #[arg(long)]
+    /// Accept that the stale tables which wait for approval may differ from the source.
+    #[arg(long, conflicts_with = "cancel")]
     dismiss: bool,
+    /// Stop the running or pending resync. Its tables stay listed as stale.
+    #[arg(long)]
+    cancel: bool,
     /// Do not wait for the resync to finish.
     #[arg(long)]
     detach: bool,
@@ -56,12 +59,13 @@ impl ResyncArgs {
             tables,
             stale_only: self.stale,
             dismiss: self.dismiss,
+            cancel: self.cancel,
         })
     }
 }
 
 pub(super) async fn run(global: &Global, args: ResyncArgs) -> Result<(), Failure> {
-    let (waits, is_stale_only) = (!args.detach && !args.dismiss, args.stale);
+    let (waits, is_stale_only) = (!args.detach && !args.dismiss && !args.cancel, args.stale);
     let request = args.into_request()?;
     let mut client = connect::sinks(global).await?;
     let mut sink = calls::view(calls::response(client.resync_sink(request).await)?.sink)?;

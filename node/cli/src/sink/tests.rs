@@ -99,6 +99,7 @@ fn incomplete_and_contradictory_commands_are_rejected() {
         "add a --to file:///a --format avro",
         "set a",
         "resync a --stale --dismiss",
+        "resync a --dismiss --cancel",
         "resync a --tables s.a --dismiss",
     ] {
         assert!(parse(line).is_err(), "{line}");

@@ -10,7 +10,8 @@ use pgcapture_engine::{
         allow::parse_destination,
         error::SinkError,
         former_rules::FormerRules,
-        progress::{PROGRESS_KIND, Request},
+        progress::PROGRESS_KIND,
+        request::Request,
         rules::Rules,
         settings::{OPTION_NAMES, SINK_KIND, Settings},
     },
@@ -67,6 +68,7 @@ impl Sinks {
                 .checks
                 .push(self.announce(&stored, &stale, &settings));
         }
+        checked.checks.extend(resync::retyping_warning(&changes));
         let retain = |names| FormerRules::retain(&stored.options, &after, names);
         let removal = checked.names.as_ref().map(retain).unwrap_or_default();
         checked.checks.extend(checks::describe_removal(&removal));
@@ -201,22 +203,29 @@ impl Sinks {
         Ok(())
     }
 
-    /// Requests, approves or dismisses a resync. The running sink starts the dump.
+    /// Requests, approves, dismisses or cancels a resync. The running sink starts the dump.
     pub(crate) async fn resync(&self, request: ResyncSinkRequest) -> Result<(), SourceError> {
         let choices = [
             !request.tables.is_empty(),
             request.stale_only,
             request.dismiss,
+            request.cancel,
         ];
         if choices.into_iter().filter(|is_chosen| *is_chosen).count() > 1 {
-            let text = "either name tables, or resync the stale tables, or dismiss them";
+            let text = "either name tables, or resync the stale tables, or dismiss them, or cancel the resync";
             return Err(SourceError::invalid(text));
         }
         let (services, name) = (&self.services, &request.name);
         let _turn = self.commands.lock(name).await;
         let stored = self.existing(name)?;
         if request.dismiss {
-            return self.dismiss(&stored).await;
+            let changes = spec::progress(&services.state(), name).dismiss();
+            services.commit(PROGRESS_KIND, &stored, changes).await?;
+            tracing::info!(sink = name, "dismissed the stale tables of a sink");
+            return Ok(());
+        }
+        if request.cancel {
+            return self.cancel_resync(&stored).await;
         }
         resync::check_dump_source(&services.state(), &stored.source)?;
         let requests = if request.stale_only {
@@ -261,15 +270,13 @@ impl Sinks {
         Ok(tables.into_iter().map(Some).collect())
     }
 
-    /// Forgets the requests before their dump is cancelled, because the sink keeps the requests of a
-    /// cancelled dump.
-    async fn dismiss(&self, stored: &StoredSink) -> Result<(), SourceError> {
+    async fn cancel_resync(&self, stored: &StoredSink) -> Result<(), SourceError> {
         let services = &self.services;
         let progress = spec::progress(&services.state(), &stored.name);
         services
-            .commit(PROGRESS_KIND, stored, progress.dismiss())
+            .commit(PROGRESS_KIND, stored, progress.cancel())
             .await?;
-        tracing::info!(sink = stored.name, "dismissed the stale tables of a sink");
+        tracing::info!(sink = stored.name, "cancelled the resync of a sink");
         let Some(dump) = progress.claim.map(|claim| claim.dump) else {
             return Ok(());
         };

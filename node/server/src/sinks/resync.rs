@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use pgcapture_actors::dump::current_dump_sources;
+use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
     cluster::{OptionChanges, ReplicaKind, Source, State},
     codes,
     dump::TableName,
     lsn::Lsn,
-    sink::{progress::Request, rules::Rules, settings::RULE_OPTIONS},
+    sink::{request::Request, rules::Rules, settings::RULE_OPTIONS},
     tables::pattern::TablePattern,
 };
 
@@ -19,6 +20,21 @@ const TABLE_OPTIONS: [&str; 2] = ["exclude_tables", "tables"];
 
 /// The options besides the rules whose change leaves the target without the rows in their new form.
 const TARGET_OPTIONS: [&str; 3] = ["debezium_schema", "format", "to"];
+
+/// The options that choose the type of columns in the target. The sink itself finds the affected tables.
+const TYPE_OPTIONS: [&str; 2] = ["string_columns", "text_columns"];
+
+pub(super) fn retyping_warning(changes: &OptionChanges) -> Option<Check> {
+    let option = TYPE_OPTIONS.iter().find(|it| changes.contains_key(**it))?;
+    let text = format!(
+        "a column that joins or leaves {option} is not converted: its table needs a resync from its next row on, and until \
+         that has ended, the existing rows are NULL in ClickHouse and keep their type in files"
+    );
+    let warning = Check::with_code(CheckSeverity::Warning, &codes::sink::STALE, text);
+    Some(warning.next(
+        "list every such column in the new value, and make sure that the source has a dump source",
+    ))
+}
 
 /// Returns the changed options that affect the rows in the target.
 pub(super) fn row_options(changes: &OptionChanges) -> Vec<&str> {
@@ -58,12 +74,7 @@ pub(super) fn requests(
     after: Lsn,
     is_approved: bool,
 ) -> Vec<Request> {
-    let request = |table| Request {
-        table,
-        reason: reason.to_owned(),
-        after,
-        is_approved,
-    };
+    let request = |table| Request::new(table, reason, after, is_approved);
     tables.into_iter().map(request).collect()
 }
 

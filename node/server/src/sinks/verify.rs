@@ -336,7 +336,7 @@ impl Verifier<'_> {
         let mut requests = progress.requests.into_values();
         let request = requests.find(|it| it.table.as_ref().is_none_or(|it| *it == report.name));
         if let Some(request) = request.filter(|_| report.result == VerifyResult::Different) {
-            let note = format!("the table awaits a resync: {}", request.reason);
+            let note = format!("the table awaits a resync: {}", request.description());
             let notes: Vec<_> = report.problem.take().into_iter().chain([note]).collect();
             report.problem = Some(notes.join("; "));
         }

@@ -180,7 +180,7 @@ fn stale(progress: &Progress) -> Vec<StaleTables> {
             .as_ref()
             .map(ToString::to_string)
             .unwrap_or_default(),
-        reason: request.reason.clone(),
+        reason: request.description(),
         approved: request.is_approved,
     });
     let mut stale: Vec<_> = stale.collect();

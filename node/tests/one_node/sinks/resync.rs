@@ -108,6 +108,16 @@ async fn a_cancelled_dump_leaves_the_tables_stale(it: &SinkFixture) -> Result<()
         .await?;
     let waits = |sink: &Value| sink["stale"][0]["approved"] == false;
     it.node.until("sink show out", waits).await?;
+    it.node.run("sink resync out --stale --detach").await?;
+    it.node
+        .until("sink show out", |sink| sink["dump"] == "d-2")
+        .await?;
+    let dismissed = it.node.json("sink resync out --dismiss").await?;
+    assert_eq!(dismissed["stale"][0]["approved"], true, "{dismissed}");
+    it.node
+        .run("sink resync out --cancel\ndump show d-2 # cancelled")
+        .await?;
+    it.node.until("sink show out", waits).await?;
     let resync = format!(
         "{ADD_DUMP_SOURCE} --rate none
          sink resync out --stale # finished"

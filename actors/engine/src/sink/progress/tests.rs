@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use super::*;
 use crate::{
+    apply::effects::StaleTable,
     cluster::{DumpOptions, DumpTable, TableFailure},
     dump::{PageRange, schedule::fixtures::plan},
     lsn::PgTime,
+    sink::settings::Settings,
 };
 
 /// A progress spec.
@@ -33,12 +35,12 @@ impl Spec {
     }
 
     fn add(&mut self, table: Option<&str>, after: u64, is_approved: bool) {
-        let request = Request {
-            table: table.map(TableName::public),
-            reason: "test".to_owned(),
-            after: Lsn(after),
+        let request = Request::new(
+            table.map(TableName::public),
+            "test",
+            Lsn(after),
             is_approved,
-        };
+        );
         self.apply(self.progress().add(vec![request], self.nonce));
     }
 
@@ -370,13 +372,21 @@ impl Spec {
     }
 
     fn add_automatic(&mut self, table: Option<&str>, reason: &str) {
-        let request = Request {
-            table: table.map(TableName::public),
-            reason: reason.to_owned(),
-            after: Lsn(5),
-            is_approved: ![MAY_LEAK, DETACHED].contains(&reason),
-        };
+        let request = Request::new(table.map(TableName::public), reason, Lsn(5), true);
         self.apply(self.progress().add_automatic(vec![request], self.nonce));
+    }
+
+    fn add_held(&mut self, table: &str, hold: Hold) {
+        let request = Request::held(TableName::public(table), hold, Lsn(5));
+        self.apply(self.progress().add_automatic(vec![request], self.nonce));
+    }
+
+    fn descriptions(&self) -> Vec<String> {
+        self.progress()
+            .requests
+            .values()
+            .map(Request::description)
+            .collect()
     }
 }
 
@@ -397,7 +407,7 @@ fn a_request_survives_a_rename_that_the_sink_has_not_reached() {
 #[test]
 fn neither_a_rename_nor_a_gap_approves_a_table_that_may_lack_its_masks() {
     let mut spec = Spec::default();
-    spec.add_automatic(Some("copy"), MAY_LEAK);
+    spec.add_held("copy", Hold::MayLackMasks);
     spec.add_automatic(Some("t1"), "rewritten");
     spec.rename("copy", "archive");
     assert_eq!(spec.requests(), ["copy?", "t1", "archive?"]);
@@ -412,13 +422,12 @@ fn neither_a_rename_nor_a_gap_approves_a_table_that_may_lack_its_masks() {
 #[test]
 fn a_detached_partition_holds_later_automatic_resyncs_of_its_table() {
     let mut spec = Spec::default();
-    spec.add_automatic(Some("p"), DETACHED);
+    spec.add_held("p", Hold::DetachedPartition);
     spec.add_automatic(Some("p"), "attached");
     spec.add_automatic(Some("t1"), "rewritten");
     assert_eq!(spec.requests(), ["p?", "t1"]);
-    spec.add_automatic(Some("p"), DETACHED);
-    let mut requests = spec.progress().requests.into_values();
-    assert!(requests.any(|it| it.reason == format!("{DETACHED}; also, attached")));
+    spec.add_held("p", Hold::DetachedPartition);
+    assert!(spec.descriptions()[1].ends_with("from the target; also, attached"));
     spec.add(Some("p"), 5, true);
     assert_eq!(spec.requests(), ["t1", "p"]);
 }
@@ -427,16 +436,61 @@ fn a_detached_partition_holds_later_automatic_resyncs_of_its_table() {
 fn new_rules_release_a_held_table_only_if_they_match_it() {
     for (mask, expected) in [("public.t1.email=null", "*?"), ("*.*.email=null", "*")] {
         let mut spec = Spec::default();
-        spec.add_automatic(Some("copy"), MAY_LEAK);
+        spec.add_held("copy", Hold::MayLackMasks);
         let rules = Rules::parse(&[("mask".to_owned(), mask.to_owned())].into()).unwrap();
         assert_eq!(spec.progress().holds_any(&[None], &rules), expected == "*?");
-        let all = Request {
-            table: None,
-            reason: "options changed".to_owned(),
-            after: Lsn(5),
-            is_approved: true,
-        };
+        let all = Request::new(None, "options changed", Lsn(5), true);
         spec.apply(spec.progress().restart_with(vec![all], &rules, spec.nonce));
         assert_eq!(spec.requests(), [expected], "{mask}");
     }
+}
+
+#[test]
+fn a_held_request_keeps_every_hold_and_names_a_gap() {
+    let mut spec = Spec::default();
+    spec.add_held("copy", Hold::MayLackMasks);
+    spec.add_automatic(None, "gap");
+    spec.add_held("p", Hold::DetachedPartition);
+    spec.add_automatic(Some("t1"), "a reason that is longer than that of the gap");
+    assert_eq!(spec.requests(), ["*?"]);
+    let description = &spec.descriptions()[0];
+    assert!(description.contains("no column rule") && description.contains("detached"));
+    assert!(description.ends_with("; also, gap"), "{description}");
+}
+
+#[test]
+fn only_waiting_requests_are_dismissed_and_a_cancelled_resync_waits() {
+    let mut spec = Spec::default();
+    spec.add(Some("t1"), 5, true);
+    spec.start();
+    spec.add_held("p", Hold::DetachedPartition);
+    spec.apply(spec.progress().dismiss());
+    assert_eq!(spec.requests(), ["t1"]);
+    assert!(spec.progress().claim.is_some());
+    spec.apply(spec.progress().cancel());
+    assert_eq!(spec.requests(), ["t1?"]);
+    assert!(spec.progress().claim.is_none());
+}
+
+#[test]
+fn a_hold_does_not_hide_dead_letters() {
+    let (mut spec, table) = (Spec::default(), TableName::public("p"));
+    spec.add_held("p", Hold::DetachedPartition);
+    let listing = spec.progress().listing(&table, "dead letters").unwrap();
+    spec.apply(spec.progress().add_automatic(vec![listing], spec.nonce));
+    assert!(spec.descriptions()[0].ends_with("from the target; also, dead letters"));
+    assert_eq!(spec.progress().listing(&table, "dead letters"), None);
+}
+
+#[test]
+fn a_cancelled_approval_restores_the_hold() {
+    let mut spec = Spec::default();
+    spec.add_held("copy", Hold::MayLackMasks);
+    spec.add(Some("copy"), 5, true);
+    spec.start();
+    spec.add(Some("t1"), 5, true);
+    spec.apply(spec.progress().cancel_claimed());
+    assert_eq!(spec.requests(), ["copy?", "t1"]);
+    spec.add_automatic(None, "gap");
+    assert_eq!(spec.requests(), ["*?"]);
 }

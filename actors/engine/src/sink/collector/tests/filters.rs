@@ -46,7 +46,7 @@ fn a_default_is_hashed_only_if_its_text_is_that_of_later_rows() {
         let mut session = Session::new(&[("mask", "*.*.pay=hash"), ("mask_key", "env:K")]);
         let column = &session.collector.preview(&table).unwrap().columns[1];
         assert_eq!(column.existing_rows_value.is_some(), is_known);
-        assert_eq!(column.default_expression.is_some(), !is_known);
+        assert_eq!(column.hides_existing_rows_value, !is_known);
     }
 }
 
