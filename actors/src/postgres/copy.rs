@@ -1,6 +1,6 @@
 //! The SQL and external programs for the initial copy of a logical replica.
 //!
-//! In order of use: `preflight` and `encoding` run the checks. `snapshot` takes the source snapshot and
+//! In order of use: `preflight`, `source_checks` and `encoding` run the checks. `snapshot` takes the source snapshot and
 //! finds its position. `tables` lists the tables to copy. `programs` and `archive` dump the schema.
 //! `guarded` keeps the owners' code from running as the replica's role while the schema is restored,
 //! and `superuser_code` finds the objects for which that is impossible. `column_order` keeps the order
@@ -27,6 +27,7 @@ mod rows;
 mod selected;
 mod session;
 mod snapshot;
+mod source_checks;
 pub(super) mod superuser_code;
 mod superuser_statements;
 mod tables;

@@ -7,6 +7,7 @@
 mod foreign_keys;
 
 use pgcapture_engine::{
+    apply::initial_copy::has_implicit_operator,
     apply::schema::{self, Difference, Entry, Key, Schema, foreign_keys::Trigger},
     dump::TableName,
     tables::coverage::sql_name,
@@ -15,6 +16,8 @@ use pgcapture_engine::{
 use super::{Connection, PgError, Row, quote_literal};
 
 const ENTRIES: &str = include_str!("schema/entries.sql");
+
+const OPERATOR_PATH: &str = include_str!("schema/operator_path.sql");
 
 /// Makes both servers print names and constants identically. The lock timeout is below the default
 /// `deadlock_timeout`, so that in a deadlock with a migration our query fails first.
@@ -133,10 +136,26 @@ pub async fn compare(
     Ok(confirmed)
 }
 
+/// Makes statements that PostgreSQL has printed find the `=` operators of extensions, if they may need them. They must run in a
+/// transaction whose search path has only the system's schemas.
+pub(super) fn with_extension_operators(statements: &str) -> String {
+    match has_implicit_operator(statements) {
+        true => {
+            format!("{OPERATOR_PATH};\n{statements}\n; SET LOCAL search_path = pg_catalog, pg_temp")
+        }
+        false => statements.to_owned(),
+    }
+}
+
 /// Returns `None` when the server rejects the probe, for example because it names a missing column.
 async fn reprint(connection: &mut Connection, probe: &str) -> Result<Option<String>, PgError> {
-    let sql = format!("BEGIN READ WRITE; {SETTINGS}; {SUPPRESS_EVENT_TRIGGERS}; {probe}; {PROBED}");
-    let printed = connection.simple_query(&sql).await;
+    let probe = with_extension_operators(probe);
+    let sql = format!("BEGIN READ WRITE; {SETTINGS}; {SUPPRESS_EVENT_TRIGGERS}; {probe}");
+    let printed = async {
+        connection.batch_execute(&sql).await?;
+        connection.simple_query(PROBED).await
+    };
+    let printed = printed.await;
     connection.batch_execute("ROLLBACK").await?;
     match printed {
         Ok(rows) => Ok(Some(join_values(&rows, "")?)),

@@ -178,3 +178,64 @@ async fn a_column_that_is_renamed_or_dropped_after_the_snapshot_restarts_the_cop
     harness.copy("r").await.unwrap();
     assert_eq!(rows(&mut replica, "t").await, ["(1,2)"]);
 }
+
+#[tokio::test]
+async fn an_index_that_is_replaced_after_the_snapshot_restarts_the_copy() {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, a int); CREATE INDEX i ON t (a); \
+                  CREATE UNIQUE INDEX i_new ON t (a); CREATE PUBLICATION p FOR TABLE t";
+    let mut harness = Harness::start(schema).await;
+    harness.replica("r").await;
+    let (options, (progress, _)) = (
+        harness.options("r"),
+        watch::channel(CopyProgress::default()),
+    );
+    let copied = copy(&options, &progress, async |at| {
+        harness
+            .shop
+            .run("ALTER INDEX i RENAME TO i_old; ALTER INDEX i_new RENAME TO i")
+            .await;
+        Ok(at)
+    });
+    assert_eq!(copied.await.unwrap_err().error_code().code, "PGC-I17");
+    harness.copy("r").await.unwrap();
+}
+
+#[tokio::test]
+async fn an_unfinished_copy_is_dropped_unless_an_object_of_the_replica_depends_on_it() {
+    let cycle = "CREATE TABLE settings (n int); CREATE FUNCTION setting() RETURNS int RETURN (SELECT n FROM settings); \
+         ALTER TABLE ledger ADD n int DEFAULT setting(); ALTER PUBLICATION p ADD TABLE settings";
+    let mut harness = Harness::start(&format!("{LEDGER}; {cycle}")).await;
+    let mut replica = harness.replica("r").await;
+    interrupt_copy(&harness.options("r"), &mut replica).await;
+    harness.shop.run("ALTER TABLE settings ADD m int").await;
+    replica.run("CREATE VIEW theirs AS TABLE settings").await;
+    let error = format!("{:?}", harness.copy("r").await.unwrap_err());
+    assert!(error.contains("theirs"), "{error}");
+    replica.run("DROP VIEW theirs").await;
+    harness.copy("r").await.unwrap();
+}
+
+#[tokio::test]
+async fn reading_the_schema_does_not_make_a_migration_the_victim_of_a_deadlock() {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE a (); CREATE TABLE b (); CREATE PUBLICATION p FOR TABLE t";
+    let mut harness = Harness::start(schema).await;
+    harness.replica("r").await;
+    let (options, (progress, _)) = (
+        harness.options("r"),
+        watch::channel(CopyProgress::default()),
+    );
+    let migration = tokio::sync::Mutex::new(harness.server.connect("shop").await);
+    let copied = copy(&options, &progress, async |at| {
+        migration.lock().await.run("BEGIN; LOCK b").await;
+        Ok(at)
+    });
+    let migrated = async {
+        let waits =
+            "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted AND mode = 'AccessShareLock'";
+        harness.server.until(waits, "t").await.unwrap();
+        // After this time, PostgreSQL no longer checks the first waiter for a deadlock.
+        harness.shop.run("SELECT pg_sleep(1.5)").await;
+        migration.lock().await.run("LOCK a; COMMIT").await;
+    };
+    tokio::join!(copied, migrated).0.unwrap();
+}

@@ -12,6 +12,7 @@ use std::{
 use serde::Deserialize;
 
 use super::change::Change;
+use super::schema::unquoted;
 use crate::{
     decode::charset::quote_escapes,
     dump::TableName,
@@ -314,10 +315,16 @@ impl Effects {
             if found.is_empty() && !is_whole {
                 continue;
             }
-            let missing = object.facts.iter().filter(|it| !found.contains(&it.text));
+            // Each server quotes its own keywords.
+            let found = Vec::from_iter(found.iter().map(|it| unquoted(it)));
+            let missing = object
+                .facts
+                .iter()
+                .filter(|it| !found.contains(&unquoted(&it.text)));
             for fact in missing {
                 match fact.class {
-                    FactClass::Detail if !is_whole && !has_other_times(&fact.text, found) => {}
+                    FactClass::Detail
+                        if !is_whole && !has_other_times(&unquoted(&fact.text), &found) => {}
                     FactClass::Shape | FactClass::Detail => {
                         let Object { schema, name, .. } = object;
                         let text = format!("{schema}.{name}: {}", fact.text);
@@ -426,6 +433,8 @@ mod tests {
         assert!(effects.has_facts());
         let all = texts(&["column own", "column a", "index i", "a {1}"]);
         assert_eq!(effects.compare(&[all], true), Differences::default());
+        let keywords = texts(&[r#"column "a""#, r#"index "i""#, r#""a" {1}"#]);
+        assert_eq!(effects.compare(&[keywords], true), Differences::default());
 
         let found = [texts(&["column a", "a {2}"])];
         let whole = effects.compare(&found, true);

@@ -30,6 +30,6 @@ pub use self::{
     literals::standard_statements,
     pieces::{PIECE_BYTES, Piece, TableSize, cut},
     progress::{CopyProgress, CopyStep, TableCopy},
-    script::{not_null_lookalikes, without_tablespaces},
+    script::{has_implicit_operator, not_null_lookalikes, without_tablespaces},
     superuser_statements::SuperuserStatement,
 };

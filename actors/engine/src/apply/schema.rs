@@ -21,7 +21,8 @@ const NAMED_MAX: usize = 20;
 const KEYS_NAMED_MAX: usize = 100;
 
 /// Aspects whose values appear in messages. Other definitions can be long or contain secrets.
-const PRINTABLE_ASPECTS: [&str; 10] = [
+const PRINTABLE_ASPECTS: [&str; 11] = [
+    "equality operators",
     "owner",
     "grants",
     "MAINTAIN grants",
@@ -272,7 +273,7 @@ fn pieces(mut sql: &str) -> impl Iterator<Item = &str> {
 
 /// Removes the quotes from lowercase identifiers. Some type names are keywords in newer major
 /// versions, which print them without quotes.
-fn unquoted(sql: &str) -> String {
+pub(super) fn unquoted(sql: &str) -> String {
     let is_plain = |name: &&str| {
         name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_')
             && name

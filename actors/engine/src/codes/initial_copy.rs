@@ -26,6 +26,8 @@ pub const ALL: &[&ErrorCode] = &[
     &OTHER_ENCODING,
     &DEFINITION_NOT_UTF8,
     &SNAPSHOT_UNCERTAIN,
+    &OTHER_LOCALE,
+    &PARTLY_PUBLISHED,
 ];
 
 pub const NO_TOOLS: ErrorCode = ErrorCode {
@@ -62,7 +64,8 @@ pub const REWRITTEN: ErrorCode = ErrorCode {
     title: "a table was rewritten during the initial copy",
     text: "TRUNCATE, VACUUM FULL, CLUSTER or an ALTER TABLE moved the table to a new file, which may appear \
            empty to the copy's snapshot. Or a column was renamed or dropped. The copy restarts with a new snapshot.",
-    next: "no action is needed: the copy restarts automatically; avoid such statements until it has finished",
+    next: "the copy restarts automatically; if this repeats, stop such statements until the copy has finished, or \
+           leave the table out with --tables",
 };
 
 pub const ENCODING: ErrorCode = ErrorCode {
@@ -244,4 +247,24 @@ pub const SNAPSHOT_UNCERTAIN: ErrorCode = ErrorCode {
     text: "The server restarted or failed over before its changes had been captured up to the copy's snapshot. The copy \
            is repeated with a new snapshot. After a restart, it keeps the pieces that have not changed.",
     next: "no action is needed",
+};
+
+pub const OTHER_LOCALE: ErrorCode = ErrorCode {
+    code: "PGC-I24",
+    title: "the replica's database has a different locale from the source",
+    text: "Text is sorted differently there, and functions such as lower() can give other results. A generated column \
+           can then get other values. In a table that is partitioned by ranges of text, a row can belong to another \
+           partition. That stops the copy, or loses the row when a partition is later dropped or detached.",
+    next: "create the replica's database from template0 with the source's locale; or check the objects that depend on \
+           the locale",
+};
+
+pub const PARTLY_PUBLISHED: ErrorCode = ErrorCode {
+    code: "PGC-I25",
+    title: "the publication omits columns or referenced rows of a copied table",
+    text: "The replica gets the source's whole table definition. An unpublished column gets its default there, or NULL, \
+           and `replica verify` does not compare it. The copy fails if that violates NOT NULL, or if a foreign key \
+           references a row that a row filter omits.",
+    next: "publish the columns and rows, or leave the table out with --tables; otherwise do not use these columns on \
+           the replica",
 };

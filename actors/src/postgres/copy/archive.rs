@@ -1,18 +1,28 @@
 //! A `pg_dump` archive of the source's schema at a snapshot.
 
-use std::io::Write as _;
+use std::{io::Write as _, path::Path, time::Duration};
 
 use pgcapture_engine::apply::initial_copy::{
     ColumnTemplates, GuardedEntries, KeyOrder, choose, choose_all, standard_statements,
     with_column_order, without_tablespaces,
 };
 use tempfile::{NamedTempFile, TempPath};
+use tokio::{
+    process::Command,
+    time::{Instant, sleep},
+};
 
 use super::{
     CopyError, Plan, Section, key_order,
     programs::{Programs, run},
 };
 use crate::postgres::{Config, Connection, dump::LOCK_TIMEOUT};
+
+/// How long one run of `pg_dump` waits for locks, while it holds those of other tables. This is below the default
+/// `deadlock_timeout`, so that in a deadlock with a migration `pg_dump` fails first.
+const LOCK_WAIT: Duration = Duration::from_millis(750);
+
+const LOCK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Options that omit the parts restored only with the whole schema. Privileges and owners refer to
 /// roles of another server.
@@ -50,38 +60,22 @@ impl Archive {
         plan: &Plan,
     ) -> Result<Self, CopyError> {
         let file = temporary()?.into_temp_path();
-        let mut config = config.clone();
-        let password = config.take_password();
-        let mut dump = programs.command("pg_dump");
-        if let Some(password) = password {
-            dump.env("PGPASSWORD", password.expose());
+        let deadline = Instant::now() + LOCK_TIMEOUT;
+        loop {
+            match run(
+                "pg_dump",
+                dump_command(&programs, config, snapshot, plan, &file),
+            )
+            .await
+            {
+                Err(CopyError::Program { output, .. })
+                    if output.contains("IN ACCESS SHARE MODE") && Instant::now() < deadline =>
+                {
+                    sleep(LOCK_RETRY_DELAY).await;
+                }
+                result => break result.map(drop)?,
+            }
         }
-        dump.args([
-            "--format=custom",
-            "--schema-only",
-            "--encoding=UTF8",
-            "--exclude-schema=pgcapture",
-        ]);
-        dump.args([
-            "--no-publications",
-            "--no-subscriptions",
-            // The replica's major version may have more reserved words.
-            "--quote-all-identifiers",
-        ]);
-        if !plan.has_labels {
-            dump.arg("--no-security-labels");
-        }
-        dump.arg(format!("--lock-wait-timeout={}", LOCK_TIMEOUT.as_millis()));
-        dump.arg(format!("--snapshot={snapshot}"));
-        // pg_dump locks every table that is not excluded.
-        dump.args(
-            plan.unreadable
-                .iter()
-                .map(|name| format!("--exclude-table={name}")),
-        );
-        dump.arg("--file").arg(&file);
-        dump.arg(format!("--dbname={}", config.redacted()));
-        run("pg_dump", dump).await?;
         let mut list = programs.command("pg_restore");
         list.arg("--list").arg(&file);
         let list = run("pg_restore", list).await?;
@@ -139,6 +133,47 @@ impl Archive {
             self.lacks_superuser,
         ))
     }
+}
+
+fn dump_command(
+    programs: &Programs,
+    config: &Config,
+    snapshot: &str,
+    plan: &Plan,
+    file: &Path,
+) -> Command {
+    let mut config = config.clone();
+    let password = config.take_password();
+    let mut dump = programs.command("pg_dump");
+    if let Some(password) = password {
+        dump.env("PGPASSWORD", password.expose());
+    }
+    dump.args([
+        "--format=custom",
+        "--schema-only",
+        "--encoding=UTF8",
+        "--exclude-schema=pgcapture",
+    ]);
+    dump.args([
+        "--no-publications",
+        "--no-subscriptions",
+        // The replica's major version may have more reserved words.
+        "--quote-all-identifiers",
+    ]);
+    if !plan.has_labels {
+        dump.arg("--no-security-labels");
+    }
+    dump.arg(format!("--lock-wait-timeout={}", LOCK_WAIT.as_millis()));
+    dump.arg(format!("--snapshot={snapshot}"));
+    // pg_dump locks every table that is not excluded.
+    dump.args(
+        plan.unreadable
+            .iter()
+            .map(|name| format!("--exclude-table={name}")),
+    );
+    dump.arg("--file").arg(file);
+    dump.arg(format!("--dbname={}", config.redacted()));
+    dump
 }
 
 fn temporary() -> Result<NamedTempFile, CopyError> {

@@ -35,7 +35,7 @@ pub enum CopyError {
     #[error("{program} failed: {output}")]
     Program {
         program: &'static str,
-        /// The last part of the program's error output.
+        /// The program's error output, abridged if it is long.
         output: String,
     },
     /// A temporary file could not be used.

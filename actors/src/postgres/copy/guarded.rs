@@ -6,7 +6,8 @@
 use pgcapture_engine::{
     apply::{
         initial_copy::{
-            EntryKey, GuardedEntries, GuardedEntry, ObjectId, Step, not_null_lookalikes, steps,
+            EntryKey, GuardedEntries, GuardedEntry, ObjectId, Step, has_implicit_operator,
+            not_null_lookalikes, steps,
         },
         stand_ins::stand_in,
     },
@@ -14,7 +15,10 @@ use pgcapture_engine::{
 };
 
 use super::{CopyError, Plan, Target, code_entries::entries_sql, superuser_statements};
-use crate::postgres::{Connection, PgError, ddl::NOT_NULL_NAMES, guard, quote_literal};
+use crate::postgres::{
+    Connection, PgError, ddl::NOT_NULL_NAMES, guard, quote_literal,
+    schema::with_extension_operators,
+};
 
 const CHANGED: &str = include_str!("guarded/changed.sql");
 const INSTALL: &str = include_str!("guarded/install.sql");
@@ -71,7 +75,10 @@ impl Section {
         // The borrowed privileges must be returned before the archive's own grants, which follow all definitions.
         let last = steps.iter().rposition(is_guarded);
         let mut statements = Vec::from_iter(Statement::freeing_constraint_names(&script));
-        let is_verbatim = guarded.is_empty() && statements.is_empty() && !lacks_superuser;
+        let is_verbatim = guarded.is_empty()
+            && statements.is_empty()
+            && !lacks_superuser
+            && !has_implicit_operator(&script);
         for (index, step) in steps.iter().enumerate() {
             if first == Some(index) {
                 statements.extend([guard::INSTALL, INSTALL].map(Statement::of_guard));
@@ -102,7 +109,7 @@ fn step_sql(step: &Step<'_>, lacks_superuser: bool) -> String {
             let replacement = lacks_superuser.then(|| superuser_statements::replacement(statement));
             replacement
                 .flatten()
-                .unwrap_or_else(|| (*statement).to_owned())
+                .unwrap_or_else(|| with_extension_operators(statement))
         }
         Step::Guarded(entry, statements) => format!(
             "CALL pg_temp.pgcapture_restore({}, {}, {}, {}, {})",
@@ -110,7 +117,7 @@ fn step_sql(step: &Step<'_>, lacks_superuser: bool) -> String {
             entry.is_stand_in,
             quote_literal(&entry.needs),
             statements.len(),
-            quote_literal(&statements.join(";\n"))
+            quote_literal(&with_extension_operators(&statements.join(";\n")))
         ),
     }
 }
@@ -127,14 +134,14 @@ impl Target {
         source: &mut Connection,
         plan: &Plan,
     ) -> Result<GuardedEntries, CopyError> {
-        if !plan.is_whole && !self.can_use_stand_ins().await? {
-            // The replica's role owns every object, and cannot create a role to substitute for it.
-            return Ok(GuardedEntries::new());
-        }
         let changed = changed_object(source, plan).await;
         if let Some(object) = changed.map_err(CopyError::on_source("look for schema changes"))? {
             let text = format!("{object} was changed while the schema was read");
             return Err(CopyError::check(&codes::SCHEMA_CHANGED, text));
+        }
+        if !plan.is_whole && !self.can_use_stand_ins().await? {
+            // The replica's role owns every object, and cannot create a role to substitute for it.
+            return Ok(GuardedEntries::new());
         }
         let entries = read_entries(source, plan.is_whole).await;
         let mut entries = entries.map_err(CopyError::on_source("look for code in the schema"))?;

@@ -8,11 +8,11 @@ use pgcapture_engine::{
     tables::coverage::sql_name,
 };
 
-use super::{CopyError, Plan, Programs, Scope, encoding, target, whole};
+use super::{CopyError, Plan, Programs, Scope, encoding, source_checks, target, whole};
 use crate::postgres::{
     Config, Connection, PgError, Replication,
     apply::position::{self, PositionError},
-    catalog::{ServerInfo, oid_columns_sql, server_info},
+    catalog::{ServerInfo, server_info},
     stand_ins,
 };
 
@@ -71,6 +71,7 @@ struct Side {
     server: ServerInfo,
     database: String,
     encoding: String,
+    locale: String,
 }
 
 impl Side {
@@ -83,6 +84,7 @@ impl Side {
             server,
             database: row.get("database")?,
             encoding: row.get("encoding")?,
+            locale: connection.query_value(source_checks::LOCALE, &[]).await?,
         })
     }
 }
@@ -128,18 +130,10 @@ pub async fn preflight(
             findings.push(Finding::failed(&dump_source::NO_SELECT, text));
         }
     }
-    let tables = Vec::from_iter(plan.tables.iter().map(|table| table.oid));
-    let sql = oid_columns_sql("SELECT unnest($1)");
-    let columns = on_source.query_column::<String>(&sql, &[&tables]).await;
-    let columns = columns.map_err(CopyError::on_source("inspect the columns"))?;
-    if !columns.is_empty() {
-        let text = format!(
-            "columns that store OIDs, which differ on the replica: {}",
-            listed(&columns)
-        );
-        findings.push(Finding::warning(&codes::OID_COLUMNS, text));
-    }
+    let checked = check_source(&mut findings, &mut on_source, &plan, &from, &to).await;
+    checked.map_err(CopyError::on_source("inspect the tables"))?;
     if from.encoding != to.encoding {
+        let tables = Vec::from_iter(plan.tables.iter().map(|table| table.oid));
         let found = encoding::dependents(&mut on_source, &tables, plan.is_whole).await;
         let found = found.map_err(CopyError::on_source(
             "find the objects that depend on the encoding",
@@ -165,6 +159,27 @@ pub async fn preflight(
     let judged = check_replica(&mut findings, &mut on_replica, &plan).await;
     judged.map_err(CopyError::on_target("inspect the database"))?;
     Ok(findings)
+}
+
+async fn check_source(
+    findings: &mut Vec<Finding>,
+    source: &mut Connection,
+    plan: &Plan,
+    from: &Side,
+    to: &Side,
+) -> Result<(), PgError> {
+    let errors = source_checks::errors(source, plan).await?.into_iter();
+    findings.extend(errors.map(|it| Finding::failed(it.error_code, it.text)));
+    let mut warnings = source_checks::warnings(source, plan).await?;
+    if from.locale != to.locale {
+        warnings.push(source_checks::other_locale(source, plan, &from.locale, &to.locale).await?);
+    }
+    findings.extend(
+        warnings
+            .into_iter()
+            .map(|it| Finding::warning(it.error_code, it.text)),
+    );
+    Ok(())
 }
 
 /// Warns of the roles that lack privileges on the replica's database.

@@ -12,7 +12,7 @@ use super::CopyError;
 use super::bin_dirs::{client_bin_dirs, library_path};
 
 /// Maximum bytes of a program's output to include in an error.
-const TAIL_BYTES: usize = 2_000;
+const OUTPUT_BYTES_MAX: usize = 2_000;
 
 /// The programs of one version.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -125,18 +125,36 @@ pub(super) async fn run(name: &'static str, mut command: Command) -> Result<Stri
     }
     Err(CopyError::Program {
         program: name,
-        output: tail(&String::from_utf8_lossy(&output.stderr)),
+        output: abridged(String::from_utf8_lossy(&output.stderr).trim()),
     })
 }
 
-fn tail(text: &str) -> String {
-    let start = text.ceil_char_boundary(text.len().saturating_sub(TAIL_BYTES));
-    text.get(start..).unwrap_or_default().trim().to_owned()
+/// Omits the middle of a long output. The cause comes first, and can be followed by a long statement.
+fn abridged(text: &str) -> String {
+    let head = text.floor_char_boundary(OUTPUT_BYTES_MAX / 2);
+    let tail = text.ceil_char_boundary(text.len().saturating_sub(OUTPUT_BYTES_MAX / 2));
+    match text
+        .get(..head)
+        .zip(text.get(tail..))
+        .filter(|_| head < tail)
+    {
+        Some((head, tail)) => format!("{head} … {tail}"),
+        None => text.to_owned(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_output_keeps_its_start_and_its_end() {
+        assert_eq!(abridged("short"), "short");
+        let text = abridged(&format!("cause {} end", "é".repeat(OUTPUT_BYTES_MAX)));
+        assert!(
+            text.starts_with("cause") && text.ends_with("end") && text.len() < OUTPUT_BYTES_MAX + 9
+        );
+    }
 
     #[test]
     fn the_major_version_is_parsed_from_any_version_string() {

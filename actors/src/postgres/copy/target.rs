@@ -68,6 +68,12 @@ const LEFTOVER_OBJECTS: &str = "SELECT CASE i.type WHEN 'statistics object' THEN
      CROSS JOIN LATERAL pg_identify_object(o.catalog, o.object, 0) i WHERE i.identity IS NOT NULL \
      ORDER BY i.type <> 'view', i.type <> 'table', i.type <> 'sequence', o.object DESC";
 
+/// Selects whether an object that no unfinished copy has created depends on one that it has.
+const HAS_DEPENDENTS: &str = "WITH RECURSIVE parts (catalog, part) AS (SELECT unnest(catalogs), unnest(objects) FROM pgcapture.copies \
+     UNION SELECT classid, objid FROM parts JOIN pg_depend ON (refclassid, refobjid) = (catalog, part) WHERE deptype <> 'n') \
+     SELECT EXISTS (SELECT FROM parts JOIN pg_depend ON (refclassid, refobjid) = (catalog, part) \
+     WHERE (classid, objid) NOT IN (TABLE parts))";
+
 /// The settings that `pg_dump` output expects.
 pub(super) const SETTINGS: &str = "SET check_function_bodies = false; \
      SET client_min_messages = warning; SET search_path = ''; SET row_security = off; ";
@@ -348,8 +354,9 @@ async fn drop_leftovers_sql(replica: &mut Connection) -> Result<String, PgError>
         objects.push((row.get("kind")?, row.get("identity")?));
         is_whole |= row.get::<bool>("is_whole")?;
     }
-    // With the whole schema, any object may depend on any other.
-    let cascade = if is_whole { " CASCADE" } else { "" };
+    // Tables and functions may depend on each other. Without CASCADE, PostgreSQL names the dependents that are not ours.
+    let is_contained = is_whole || !replica.query_value::<bool>(HAS_DEPENDENTS, &[]).await?;
+    let cascade = if is_contained { " CASCADE" } else { "" };
     // Drop all tables in one statement, because they may reference each other.
     let tables = objects.iter().filter(|(kind, _)| kind == "table");
     let tables: Vec<_> = tables.map(|(_, name)| name.as_str()).collect();

@@ -218,7 +218,9 @@ objects (classid, objid, subid, kind, identity, part, owner, acl, definition) AS
 -- Facts that hold an expression: `list` is one or more expressions over the relations of `probe_from`.
 expressions (kind, identity, part, aspect, list, probe_from) AS (
     SELECT kind, identity, part, 'default', pg_get_expr(adbin, adrelid), probe_from
-        FROM columns JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
+        FROM columns JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum JOIN pg_type t ON t.oid = atttypid
+        -- A restore adds or omits DEFAULT NULL, which matters only if it overrides the default of a domain.
+        WHERE typtype = 'd' OR attgenerated <> '' OR pg_get_expr(adbin, adrelid) !~ '^NULL::'
     UNION ALL SELECT kind, identity, part, 'expression', pg_get_expr(indexprs, indrelid), probe_from FROM indexes
     UNION ALL SELECT kind, identity, part, 'predicate', pg_get_expr(indpred, indrelid), probe_from FROM indexes
     UNION ALL SELECT kind, identity, part, 'condition', pg_get_expr(conbin, conrelid), probe_from FROM constraints
@@ -274,6 +276,16 @@ facts (kind, identity, part, aspect, definition, probe, boundary) AS MATERIALIZE
             '^CREATE RULE (?:"[^"]*")+ AS[[:space:]]+ON ([A-Z]+) TO (?:"[^"]*"|[.])+',
             E'CREATE RULE probe AS ON \\1 TO pg_temp.pgcapture_probe')), NULL
         FROM relations r JOIN pg_rewrite w ON ev_class = r.oid AND ev_type <> '1', pg_get_ruledef(w.oid) rule
+    -- The text of JOIN ... USING does not show which operator it uses.
+    UNION ALL SELECT kind, identity, part, 'equality operators', string_agg(operator, ', ' ORDER BY operator), NULL, NULL FROM (
+        SELECT DISTINCT kind, identity, part, o.oid::regoperator::text COLLATE "C" AS operator
+        FROM (SELECT classid, objid, kind, identity, part FROM objects WHERE subid = 0 AND classid IN (
+                'pg_rewrite'::regclass, 'pg_policy'::regclass, 'pg_proc'::regclass)
+            UNION ALL SELECT w.tableoid, w.oid, kind, identity, '' FROM relations r
+                JOIN pg_rewrite w ON ev_class = r.oid AND ev_type = '1') queries
+        JOIN pg_depend USING (classid, objid)
+        JOIN pg_operator o ON refclassid = o.tableoid AND refobjid = o.oid AND oprname = '=' AND o.oid >= 16384) used
+        GROUP BY kind, identity, part
     -- The body qualifies its parameters with the name of the function.
     UNION ALL SELECT kind, identity, '', 'body', body, concat('CREATE ', kind, ' pg_temp.', quote_ident(proname), '(',
             pg_get_function_arguments(oid), ')', ' RETURNS ' || pg_get_function_result(oid), ' LANGUAGE sql ', body), NULL

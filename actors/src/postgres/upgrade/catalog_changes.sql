@@ -48,3 +48,11 @@ WHERE
     age(part.xmin) < least(age(e.xmin), age(d.xmin))
     AND part.classid = any('{pg_class, pg_constraint, pg_trigger, pg_policy, pg_attrdef, pg_rewrite}'::regclass[])
     AND pg_describe_object(part.classid, part.objid, 0) !~ 'pgcapture_fence'
+UNION
+-- pg_dump omits the privileges of information_schema. By default, everyone may read all but a few of its views.
+SELECT 'the privileges of schema information_schema' AS name
+FROM pg_namespace AS n
+LEFT JOIN pg_class AS c ON n.oid = c.relnamespace AND c.relkind = 'v' AND c.relname !~ '^(_pg_|transforms$)'
+WHERE
+    n.nspname = 'information_schema'
+    AND NOT (has_schema_privilege('public', n.oid, 'USAGE') AND has_table_privilege('public', c.oid, 'SELECT'))

@@ -8,7 +8,8 @@ use pgcapture_engine::{
     cluster::{Source, UpgradeCommand},
     codes::{
         initial_copy::{
-            DATABASE_PRIVILEGES, OID_COLUMNS, PROMOTED_ROLE, REFERS_TO_UNCAPTURED, ROLE_MISSING,
+            DATABASE_PRIVILEGES, OID_COLUMNS, OTHER_LOCALE, PROMOTED_ROLE, REFERS_TO_UNCAPTURED,
+            ROLE_MISSING,
         },
         upgrade::LEFT_BEHIND,
     },
@@ -72,7 +73,13 @@ impl Upgrades {
         // Run this first, because it rejects a secret that is not in the node's allowlist.
         let mut copy = self.followers.add(spec.clone(), true).await?;
         // The upgrade reports these findings itself, and may copy the database's owner and grants.
-        let repeated = [DATABASE_PRIVILEGES, OID_COLUMNS, PROMOTED_ROLE].map(|it| it.code);
+        let repeated = [
+            DATABASE_PRIVILEGES,
+            OID_COLUMNS,
+            OTHER_LOCALE,
+            PROMOTED_ROLE,
+        ]
+        .map(|it| it.code);
         copy.checks
             .retain(|check| !repeated.contains(&&*check.code));
         let other = spec.connection()?;

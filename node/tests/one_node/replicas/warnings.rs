@@ -1,8 +1,8 @@
 //! A source warns when an administrator's statement keeps changes from reaching its replicas.
 
-use pgcapture_harness::Result;
+use pgcapture_harness::{Result, Server};
 
-use super::pair::Pair;
+use super::pair::{ADD, Pair};
 use crate::T;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,4 +52,47 @@ async fn an_unlogged_table_a_partition_identity_and_a_disabled_trigger_are_repor
     )
     .await
     .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_checks_name_another_locale_unpublished_data_and_missing_privileges() -> Result<()> {
+    let Some(setup) = Server::setup().with_major(15..)? else {
+        return Ok(());
+    };
+    let schema = "CREATE TABLE p (name text PRIMARY KEY) PARTITION BY RANGE (name); CREATE TABLE p1 PARTITION OF p DEFAULT; \
+         CREATE TABLE t (id serial PRIMARY KEY, is_admin bool DEFAULT false); CREATE TABLE u (id int PRIMARY KEY REFERENCES t); \
+         CREATE PUBLICATION some_rows FOR TABLE p, t (id) WHERE (id > 0), u; ALTER TABLE u ENABLE ROW LEVEL SECURITY; \
+         CREATE ROLE reader LOGIN REPLICATION; GRANT SELECT ON ALL TABLES IN SCHEMA public TO reader";
+    let mut pair = Pair::on(
+        setup.clone(),
+        setup,
+        schema,
+        "--publication some_rows --ddl off",
+    )
+    .await?;
+    let create = "CREATE DATABASE other TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE 'sv'";
+    pair.replica.sql(create).await?;
+    let node = &mut pair.harness.node;
+    node.set("REPLICA", &pair.replica.url("other"));
+    node.set(
+        "READER",
+        &pair
+            .harness
+            .server
+            .url("postgres")
+            .replace("postgres@", "reader@"),
+    );
+    node.run(&format!(
+        "{ADD} --dry-run # PGC-I25 … public.t.is_admin … u_id_fkey … PGC-I24 … other partitions in: public.p
+         source set shop --url $READER"
+    ))
+    .await?;
+    let checks = node.run(&format!("{ADD} --dry-run # 3")).await?.stdout;
+    for error in [
+        "PGC-E29 row security hides rows from the source's role: public.u",
+        "sequences: public.t_id_seq",
+    ] {
+        assert!(checks.contains(error), "{checks}");
+    }
+    Ok(())
 }

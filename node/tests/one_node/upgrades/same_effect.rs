@@ -195,3 +195,55 @@ async fn rewritten_statements_keep_their_names_and_literals() -> Result<()> {
          WHERE adrelid IN ('notes'::regclass, 'paths'::regclass)";
     assert_equal_after("cutover", &harness, &new, defaults).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn comparisons_keep_the_operators_of_extensions() -> Result<()> {
+    let schema = "CREATE EXTENSION citext; CREATE EXTENSION ltree; CREATE ROLE author; \
+         CREATE TABLE t (id int PRIMARY KEY, email citext, path ltree, \
+           CHECK (CASE email WHEN 'ROOT' THEN false ELSE true END)); \
+         CREATE TABLE invites (email citext PRIMARY KEY); INSERT INTO invites VALUES ('ANN'); \
+         INSERT INTO t VALUES (1, 'ann', 'a'); CREATE VIEW joined AS SELECT id FROM t JOIN invites USING (email); \
+         CREATE VIEW moved AS SELECT id FROM t WHERE path IS DISTINCT FROM 'b'; \
+         CREATE FUNCTION is_set(int) RETURNS bool IMMUTABLE LANGUAGE sql AS 'SELECT $1 IS NOT NULL'; \
+         CREATE INDEX ON t (NULLIF(email, 'x')) WHERE is_set(id); \
+         ALTER FUNCTION is_set OWNER TO author; ALTER TABLE t OWNER TO author";
+    let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
+    harness.captures(schema, "").await?;
+    harness
+        .node
+        .run("upgrade start shop --to $NEW --copy-roles")
+        .await?;
+    let operators = "SELECT (SELECT count(*) FROM joined) || string_agg(pg_describe_object(classid, objid, 0), ', ' \
+         ORDER BY pg_describe_object(classid, objid, 0)) FROM pg_depend JOIN pg_operator o ON refobjid = o.oid AND refclassid = o.tableoid \
+         WHERE classid IN ('pg_class'::regclass, 'pg_constraint'::regclass, 'pg_rewrite'::regclass)";
+    assert_equal_after("cutover", &harness, &new, operators).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_join_with_another_operator_is_a_difference() -> Result<()> {
+    // The function keeps the copy from searching its schema.
+    let schema = "CREATE EXTENSION citext; CREATE FUNCTION lower(int) RETURNS int RETURN 1; \
+         CREATE TABLE t (email citext PRIMARY KEY); CREATE VIEW joined AS SELECT 1 FROM t a JOIN t b USING (email)";
+    let (harness, _new) = upgrading(schema).await?;
+    let rejected = format!(
+        "upgrade cutover shop {LONG_DOWNTIME} # 1: PGC-U14 … equality operators of view public.joined"
+    );
+    harness.node.run(&rejected).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn null_defaults_and_new_keywords_are_no_differences() -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, state varchar(9) DEFAULT 'new') PARTITION BY LIST (id); \
+         CREATE TABLE leaf (LIKE t); ALTER TABLE t ATTACH PARTITION leaf DEFAULT; \
+         CREATE TABLE u (id int PRIMARY KEY, a varchar(9) DEFAULT NULL); ALTER TABLE u ALTER a TYPE varchar; \
+         REVOKE SELECT ON information_schema.routines FROM PUBLIC";
+    let (harness, _new) = upgrading(schema).await?;
+    harness
+        .server
+        .sql("CREATE TABLE events (id int PRIMARY KEY, json jsonb, json_value text)")
+        .await?;
+    let cutover = format!(
+        "upgrade cutover shop {LONG_DOWNTIME} # the privileges of schema information_schema"
+    );
+    harness.node.run(&cutover).await.map(drop)
+}

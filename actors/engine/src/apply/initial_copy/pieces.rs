@@ -1,7 +1,5 @@
 //! Splits tables into pieces (page ranges), which the initial copy transfers in parallel.
 
-use std::cmp::Reverse;
-
 use crate::dump::PageRange;
 
 /// Target size of a piece. Small enough that parallel streams finish at about the same time, no
@@ -27,12 +25,13 @@ pub struct Piece {
     pub bytes: u64,
 }
 
-/// Splits tables into pieces of about `piece_bytes`, largest table first. A table's last piece is
+/// Splits tables into pieces of about `piece_bytes`, smallest table first. Staging and queue tables are thus
+/// copied before their next `TRUNCATE`, which would restart the copy. A table's last piece is
 /// open-ended, because the table may have grown since it was measured.
 #[must_use]
 pub fn cut(tables: &[TableSize], piece_bytes: u64) -> Vec<Piece> {
     let mut order: Vec<_> = tables.iter().enumerate().collect();
-    order.sort_by_key(|(_, size)| Reverse(size.bytes));
+    order.sort_by_key(|(_, size)| size.bytes);
     let pieces = order.into_iter().flat_map(|(table, size)| {
         let count = size.bytes.div_ceil(piece_bytes.max(1));
         let count = count.clamp(1, u64::from(size.pages.max(1)));
@@ -59,14 +58,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_table_is_one_piece_and_the_largest_comes_first() {
+    fn a_small_table_is_one_piece_and_comes_first() {
         let size = |pages, bytes| TableSize { pages, bytes };
-        let pieces = cut(&[size(0, 0), size(10, 1_000)], 400);
+        let pieces = cut(&[size(10, 1_000), size(0, 0)], 400);
         let rendered: Vec<_> = pieces
             .iter()
             .map(|it| (it.table, it.pages.to_string()))
             .collect();
-        let expected = [(1, "0-2"), (1, "3-5"), (1, "6-"), (0, "0-")];
+        let expected = [(1, "0-"), (0, "0-2"), (0, "3-5"), (0, "6-")];
         assert_eq!(
             rendered,
             expected.map(|(table, pages)| (table, pages.to_owned()))

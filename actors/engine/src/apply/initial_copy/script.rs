@@ -58,6 +58,20 @@ impl<'a> AddedConstraint<'a> {
     }
 }
 
+/// Returns whether SQL that PostgreSQL has printed may look up the operator `=` without its schema.
+#[must_use]
+pub fn has_implicit_operator(sql: &str) -> bool {
+    let tokens = Tokens(sql).filter(|token| token.kind != Kind::Space);
+    let tokens = Vec::from_iter(tokens.map(|token| token.text));
+    let has_join = tokens.contains(&"JOIN");
+    tokens.windows(2).any(|pair| match pair {
+        ["NULLIF", _] | ["DISTINCT", "FROM"] => true,
+        ["CASE", next] => *next != "WHEN",
+        ["USING", "("] | ["NATURAL", _] => has_join,
+        _ => false,
+    })
+}
+
 /// Rewrites a script to use the default tablespace instead of the tablespaces in `missing`.
 #[must_use]
 pub fn without_tablespaces(script: &str, missing: &[String]) -> String {
@@ -114,5 +128,24 @@ mod tests {
         let script = [kept.clone(), set("fast"), set("\"fast\"")].concat();
         let expected = [kept, set("''"), set("''")].concat();
         assert_eq!(without_tablespaces(&script, &["fast".to_owned()]), expected);
+    }
+
+    #[test]
+    fn only_some_constructs_look_up_an_operator_without_its_schema() {
+        for sql in [
+            "a IS DISTINCT FROM b",
+            "NULLIF(a, b)",
+            "CASE a WHEN b THEN 1 END",
+            "t JOIN u USING (a)",
+        ] {
+            assert!(has_implicit_operator(sql), "{sql}");
+        }
+        for sql in [
+            "CASE WHEN a THEN 1 END",
+            "CREATE POLICY p ON t USING (a)",
+            "SELECT 'NULLIF(a, b)'",
+        ] {
+            assert!(!has_implicit_operator(sql), "{sql}");
+        }
     }
 }

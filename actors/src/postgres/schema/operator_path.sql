@@ -1,0 +1,41 @@
+-- Adds the schemas in which an extension defines `=` to the search path, until the end of the transaction.
+--
+-- IS DISTINCT FROM, NULLIF, CASE and JOIN ... USING cannot name their operator's schema. Without this path, PostgreSQL would
+-- reject them for `ltree`, and compare `citext` values as `text`. A schema is left out if one of its routines or operators could
+-- be chosen instead of a built-in one.
+WITH candidates AS (
+    SELECT DISTINCT o.oprnamespace AS schema_id
+    FROM pg_catalog.pg_operator AS o
+    WHERE o.oprname = '=' AND o.oid >= 16384 AND o.oprnamespace <> 'pg_catalog'::regnamespace
+),
+
+overloads (classid, objid, schema_id) AS (
+    SELECT p.tableoid, p.oid, p.pronamespace FROM pg_catalog.pg_proc AS p
+    WHERE p.oid >= 16384 AND EXISTS (
+        SELECT 1 FROM pg_catalog.pg_proc AS b
+        WHERE b.proname = p.proname AND b.pronamespace = 'pg_catalog'::regnamespace
+    )
+    UNION ALL
+    SELECT o.tableoid, o.oid, o.oprnamespace FROM pg_catalog.pg_operator AS o
+    WHERE o.oid >= 16384
+)
+
+SELECT set_config(
+    'search_path', concat_ws(', ', 'pg_catalog', string_agg(c.schema_id::regnamespace::text, ', '), 'pg_temp'), true
+) AS search_path
+FROM candidates AS c
+WHERE
+    NOT EXISTS (
+        SELECT 1 FROM overloads AS v
+        WHERE v.schema_id = c.schema_id AND NOT EXISTS (
+            SELECT 1 FROM pg_catalog.pg_depend AS d
+            WHERE d.classid = v.classid AND d.objid = v.objid AND d.deptype = 'e'
+        )
+    )
+    -- The operators of an extension such as intarray fit built-in types better than the polymorphic built-in ones.
+    AND NOT EXISTS (
+        SELECT 1 FROM pg_catalog.pg_operator AS o
+        INNER JOIN pg_catalog.pg_operator AS b ON o.oprname = b.oprname AND b.oid < 16384
+        INNER JOIN pg_catalog.pg_type AS t ON b.oprleft = t.oid AND t.typtype = 'p'
+        WHERE o.oprnamespace = c.schema_id AND o.oprleft < 16384 AND o.oprright < 16384
+    )
