@@ -96,6 +96,17 @@ impl PgBouncer {
         Ok(paused.context("PgBouncer has no pool")?.as_deref() == Some("1"))
     }
 
+    /// Returns the current value of a setting.
+    pub async fn setting(&self, name: &str) -> Result<String> {
+        let console = Session::connect_with_retry(&url(self.port.number(), "pgbouncer")).await?;
+        let mut settings = console.sql("SHOW CONFIG").await?.into_iter();
+        let setting =
+            settings.find(|row| row.first().is_some_and(|it| it.as_deref() == Some(name)));
+        setting
+            .and_then(|row| row.into_iter().nth(1)?)
+            .context("PgBouncer has no such setting")
+    }
+
     /// Returns the pool's URL, for both applications and administrators.
     #[must_use]
     pub fn url(&self) -> String {

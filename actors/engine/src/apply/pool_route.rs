@@ -20,8 +20,11 @@ pub enum Route {
     Expected,
     /// The address is not one that the node uses for either server.
     Unconfirmed,
-    /// The same database as before.
+    /// The same database as before, or the source.
     Unchanged,
+    /// The same database as before, at the node's address for the other database. PgBouncer may have read its edited file
+    /// early. Or that address, such as a loopback address, means the source's server to PgBouncer.
+    Premature,
     /// Neither database of the upgrade.
     Elsewhere,
 }
@@ -85,9 +88,18 @@ impl Redirect {
         } = self;
         let is_same_server = self.is_same_server(reloaded, pool);
         let is_on_replica_server = self.is_same_server(reloaded, replica);
-        if reloaded == pool || is_same_server && reloaded.database == pool.database {
+        let is_at = |one: &Location, other: &Location| {
+            self.is_same_server(one, other) && one.database == other.database
+        };
+        let (was_on_replica, is_unchanged) = (
+            is_at(pool, replica),
+            reloaded == pool || is_at(reloaded, pool),
+        );
+        if is_unchanged && was_on_replica {
+            Route::Premature
+        } else if is_unchanged || was_on_replica && is_at(reloaded, source) {
             Route::Unchanged
-        } else if is_on_replica_server && reloaded.database == replica.database {
+        } else if is_at(reloaded, replica) {
             Route::Expected
         } else if is_on_replica_server && pool.database == source.database
             || is_same_server && self.is_same_server(pool, source)
@@ -126,6 +138,7 @@ mod tests {
         use PoolEnding::{KeepPaused, Resume, ResumeAndWarn};
         for (route, after_abort, after_move) in [
             (Route::Unchanged, Resume, ResumeAndWarn),
+            (Route::Premature, ResumeAndWarn, ResumeAndWarn),
             (Route::Expected, ResumeAndWarn, Resume),
             (Route::Unconfirmed, ResumeAndWarn, Resume),
             (Route::Elsewhere, KeepPaused, KeepPaused),
@@ -143,6 +156,8 @@ mod tests {
             ("old/shop", "other/store", Route::Unconfirmed),
             ("old/shop", "old/shop", Route::Unchanged),
             ("old/shop", "alias,old/shop", Route::Unchanged),
+            ("new/store", "new/store", Route::Premature),
+            ("new/store", "old/shop", Route::Unchanged),
             ("old/shop", "old/store", Route::Elsewhere),
             ("old/shop", "new/shop", Route::Elsewhere),
             ("proxy/shop", "proxy/store", Route::Unconfirmed),

@@ -12,7 +12,7 @@ use pgcapture_engine::codes::upgrade as codes;
 use tokio::time::{Instant, sleep};
 
 use super::database::{Database, POLL_INTERVAL, RELATIONS};
-use crate::postgres::{PgError, former_source, quote_ident};
+use crate::postgres::{PgError, apply::readers::REPLICA_TABLES, former_source, quote_ident};
 
 /// Grace period for write transactions to commit. A client that is terminated during its commit
 /// does not learn the outcome.
@@ -93,10 +93,31 @@ impl Database {
     /// Describes a long transaction of the application whose lock would keep a trigger from being removed, or a
     /// replica identity from being restored.
     pub async fn fence_lock_holder(&mut self) -> Result<Option<String>, PgError> {
+        let relations = "SELECT tgrelid FROM pg_trigger WHERE tgname = 'pgcapture_fence' \
+             UNION ALL SELECT oid FROM pg_class WHERE relreplident = 'f'";
+        self.lock_holder(relations).await
+    }
+
+    /// Describes a long transaction of the application whose lock would keep the source's replica identities from being
+    /// restored, or the tables of an upgrade from being dropped there.
+    pub async fn cleanup_lock_holder(&mut self) -> Result<Option<String>, PgError> {
+        let names = Vec::from_iter(
+            REPLICA_TABLES
+                .iter()
+                .map(|it| format!("to_regclass('pgcapture.{it}')")),
+        );
+        let mut relations = format!("SELECT unnest(ARRAY[{}])", names.join(", "));
+        if self.has_table("upgrade_identities").await? {
+            relations.push_str(" UNION ALL SELECT relation FROM pgcapture.upgrade_identities");
+        }
+        self.lock_holder(&relations).await
+    }
+
+    /// `relations` is a query for OIDs.
+    async fn lock_holder(&mut self, relations: &str) -> Result<Option<String>, PgError> {
         let locks = format!(
             "FROM pg_locks WHERE granted AND mode <> 'SIReadLock' AND pid IN (SELECT pid {SESSIONS}) \
-             AND relation IN (SELECT tgrelid FROM pg_trigger WHERE tgname = 'pgcapture_fence' \
-                 UNION ALL SELECT oid FROM pg_class WHERE relreplident = 'f')"
+             AND relation IN ({relations})"
         );
         let holders = self
             .column(&format!("SELECT DISTINCT virtualtransaction {locks}"), &[])

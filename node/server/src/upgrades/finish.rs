@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use pgcapture_actors::postgres::{Config, upgrade::Database};
+use pgcapture_actors::postgres::{Config, PgError, upgrade::Database};
 use pgcapture_engine::{
     apply::upgrade::listed,
     cluster::{OperatorMessage, Source, UpgradeCommand},
@@ -51,10 +51,13 @@ fn bypass_warning(url: &str, other: &Inspected) -> Option<String> {
     Some(format!("{} {url} {text}", NOT_FENCED.code))
 }
 
-/// Fails if a long transaction would interrupt the cleanup of the other database, which cannot be
+/// Fails if a long transaction would interrupt the cleanup of a database, which cannot be
 /// repeated once the upgrade has ended.
-async fn check_unlocked(url: &str, mut other: Database) -> Result<(), SourceError> {
-    let holder = async { Ok(other.fence_lock_holder().await?) };
+async fn check_unlocked(
+    url: &str,
+    holder: impl Future<Output = Result<Option<String>, PgError>>,
+) -> Result<(), SourceError> {
+    let holder = async { Ok(holder.await?) };
     let Some(holder) = within(LOCK_CHECK_TIMEOUT, holder).await? else {
         return Ok(());
     };
@@ -68,7 +71,7 @@ impl Upgrades {
     ///
     /// # Errors
     ///
-    /// Fails during a switchover, while the other database is locked, or if the change cannot be committed.
+    /// Fails during a switchover, while a database is locked, or if the change cannot be committed.
     pub async fn finish(&self, pair: &Pair, dry_run: bool) -> Result<Vec<String>, SourceError> {
         let Pair {
             source, replica, ..
@@ -87,8 +90,13 @@ impl Upgrades {
         actions.extend(self.lagging_sinks_warning(source));
         if !dry_run {
             // The cleanup itself reports a database that it cannot connect to.
-            if let Ok((other, _)) = other {
-                Box::pin(check_unlocked(&replica.url, other)).await?;
+            if let Ok((mut other, _)) = other {
+                Box::pin(check_unlocked(&replica.url, other.fence_lock_holder())).await?;
+            }
+            let connect =
+                async { Ok(Database::connect(&self.sources.connection_of(source)?).await?) };
+            if let Ok(mut database) = Box::pin(within(LOCK_CHECK_TIMEOUT, connect)).await {
+                Box::pin(check_unlocked(&source.url, database.cleanup_lock_holder())).await?;
             }
             actions.extend(lines(&Box::pin(self.end(pair)).await?));
         }
@@ -181,12 +189,12 @@ impl Upgrades {
         let clean = async {
             let mut database = Database::connect(&self.sources.connection_of(source)?).await?;
             database.remove_fence_triggers().await?;
-            let unrestored = database.restore_identities(&source.publication).await?;
+            let unrestored = database.restore_identities(&source.publication).await;
             match log {
                 Some(log) => database.remove_replica(log).await?,
                 None => database.remove_unused().await?,
             }
-            check_restored(&unrestored)
+            check_restored(&unrestored?)
         };
         let what = format!("pgcapture's objects from {}", source.url);
         try_cleanup(&what, Box::pin(clean)).await

@@ -149,18 +149,18 @@ impl Run {
         let resume = || async {
             let mut console = self.upgrades.console(&self.name, pooler).await?;
             let target = console.target().await?;
-            let route = match target == pooler.led_to {
-                true => Route::Unchanged,
+            let route = match (has_moved, target == pooler.led_to) {
+                (true, true) => Route::Unchanged,
                 // The switchover has checked the route before it decided.
-                false if has_moved => Route::Expected,
-                false => {
+                (true, false) => Route::Expected,
+                (false, _) => {
                     let planned = self.upgrades.planned_redirect(pair, pooler).await?;
                     planned.route(&locate_pool(&target).await)
                 }
             };
             let ending = route.ending(has_moved);
             if ending != PoolEnding::KeepPaused {
-                console.resume().await?;
+                console.resume_without_delay().await?;
             }
             Ok(ending.warning(&target))
         };

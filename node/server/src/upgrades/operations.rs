@@ -11,6 +11,7 @@ use pgcapture_engine::{
 use super::{
     Pair, Upgrades, failure,
     journal::{Journal, SwitchoverOptions},
+    pool::REPAIR,
 };
 use crate::sources::{SourceError, connection, is_same_address, parse_optional, split_password};
 
@@ -71,7 +72,18 @@ impl Upgrades {
             .check_credentials(&url, password.as_ref())
             .await?;
         let config = connection(&url, inline.as_ref(), password.as_ref())?;
-        let led_to = PgBouncer::connect(&config).await?.target().await?;
+        let mut console = PgBouncer::connect(&config).await?;
+        let led_to = console.target().await?;
+        // An earlier switchover may have left it paused on a third database, where an abort would resume it.
+        if console.is_paused().await? {
+            return Err(SourceError::Checks {
+                error_code: &codes::POOLER,
+                text: format!("the pool is already paused, and points to {led_to}"),
+                next: REPAIR.to_owned(),
+            });
+        }
+        // This changes nothing, but shows that the user may administer PgBouncer.
+        console.resume().await?;
         if let Some(inline) = inline {
             self.sources.reject_inline_password()?;
             let stored = self.secrets.store(name, inline.expose());

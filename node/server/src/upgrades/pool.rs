@@ -96,6 +96,10 @@ impl Run {
                 return Ok(());
             }
             Route::Unchanged => (format!("{reloaded} still points to {target}"), POOLER.next),
+            Route::Premature => (
+                format!("{reloaded} already pointed to {target} before the switchover"),
+                "if that is the database to switch to, run the command again without --pgbouncer",
+            ),
             Route::Elsewhere => (
                 format!("{reloaded} points to {target} instead of {url}"),
                 REPAIR,

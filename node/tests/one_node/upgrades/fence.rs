@@ -1,6 +1,6 @@
 //! Writes and settings that would put rows into the wrong database of an upgrade.
 
-use std::process::Command;
+use std::{process::Command, time::Duration};
 
 use pgcapture_harness::{PgBouncer, Result, Session, Stop};
 
@@ -108,6 +108,10 @@ async fn a_pool_that_leads_to_a_third_database_aborts_the_cutover_and_stays_paus
         .node
         .run("upgrade status shop # aborted … stays paused")
         .await?;
+    harness
+        .node
+        .run(&format!("{cutover} # 3: PGC-U09 … already paused"))
+        .await?;
     assert!(pooler.is_paused().await?);
     assert_eq!(harness.server.value(TICKET).await?, "2");
     Ok(())
@@ -150,5 +154,37 @@ async fn a_data_directory_from_before_the_cutover_cannot_discard_the_new_databas
     harness.server.stop(Stop::Fast).await?;
     node.run(refused).await?;
     assert_eq!(new.value(super::SLOTS).await?, "1");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn logins_during_the_pause_do_not_delay_the_pool() -> Result<()> {
+    let (harness, new) = upgraded().await?;
+    let pooler = PgBouncer::with_settings(&harness.server, "server_login_retry = 3600").await?;
+    let url = pooler.url();
+    let client = Session::connect_with_retry(&url).await?;
+    assert_eq!(client.value(TICKET).await?, "1");
+    pooler.configure(&new)?;
+    let cutover = format!("upgrade cutover shop --no-verify {LONG_DOWNTIME} --pgbouncer {url}");
+    let log_in = async {
+        loop {
+            // A login is abandoned while the pool holds it.
+            drop(
+                tokio::time::timeout(Duration::from_millis(20), Session::connect_with_retry(&url))
+                    .await,
+            );
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::select! {
+        done = harness.node.run(&cutover) => drop(done?),
+        () = log_in => {}
+    }
+    let ticket = tokio::time::timeout(Duration::from_secs(60), client.value(TICKET)).await??;
+    assert_eq!(
+        (ticket, new.value(TICKET).await?),
+        ("2".to_owned(), "3".to_owned())
+    );
+    assert_eq!(pooler.setting("server_login_retry").await?, "3600");
     Ok(())
 }

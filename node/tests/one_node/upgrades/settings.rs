@@ -129,11 +129,13 @@ async fn cancelling_an_upgrade_fails_while_a_keyless_table_is_locked() -> Result
     let node = &harness.node;
     node.run("upgrade start shop --to $NEW --replica-identity-full")
         .await?;
-    let reader = new.session("postgres").await?;
-    reader.sql("BEGIN; TABLE k").await?;
-    node.run("upgrade finish shop --yes # 7: holds a lock on public.k")
-        .await?;
-    reader.sql("COMMIT").await?;
+    for server in [&new, &harness.server] {
+        let reader = server.session("postgres").await?;
+        reader.sql("BEGIN; TABLE k").await?;
+        node.run("upgrade finish shop --yes # 7: holds a lock on public.k")
+            .await?;
+        reader.sql("COMMIT").await?;
+    }
     node.run("upgrade finish shop --yes").await?;
     assert_eq!(new.value("SELECT to_regnamespace('pgcapture')").await?, "");
     Ok(())
