@@ -9,13 +9,12 @@
 //! undoes a copied transaction then also undoes a captured one, which the applier sees as a gap.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
-    vec,
 };
 
 use futures_util::future::try_join_all;
@@ -175,7 +174,7 @@ fn set_step(progress: &watch::Sender<CopyProgress>, step: CopyStep) {
 
 /// The pieces that remain to be copied.
 struct Queue {
-    pieces: Mutex<vec::IntoIter<Piece>>,
+    pieces: Mutex<VecDeque<Piece>>,
     /// Number of pieces not yet copied, per table.
     left: Vec<AtomicU64>,
 }
@@ -188,13 +187,15 @@ impl Queue {
                 left.fetch_add(1, Ordering::Relaxed);
             }
         }
-        let pieces = Mutex::new(pieces.into_iter());
+        let pieces = Mutex::new(pieces.into());
         Self { pieces, left }
     }
 
-    fn next(&self) -> Option<Piece> {
+    fn next_if(&self, is_due: impl Fn(&Piece) -> bool) -> Option<Piece> {
         let pieces = self.pieces.lock();
-        pieces.unwrap_or_else(PoisonError::into_inner).next()
+        pieces
+            .unwrap_or_else(PoisonError::into_inner)
+            .pop_front_if(|piece| is_due(piece))
     }
 
     /// Marks a piece as copied. Returns whether its table is now complete.
@@ -214,17 +215,26 @@ fn bytes_by_table(pieces: &[Piece]) -> BTreeMap<usize, u64> {
 
 /// Copies the missing pieces concurrently. Each stream takes the next piece when it finishes the
 /// previous one.
+///
+/// The tables of extensions are committed first. PostGIS, for example, checks the rows of other tables against `spatial_ref_sys`.
 async fn copy_rows(
     options: &CopyOptions,
     snapshot: &Snapshot,
     plan: &Plan,
     all: &[Piece],
-    missing: Vec<Piece>,
+    mut missing: Vec<Piece>,
     progress: &watch::Sender<CopyProgress>,
 ) -> Result<(), CopyError> {
     let bytes = |pieces: &[Piece]| pieces.iter().map(|piece| piece.bytes).sum::<u64>();
     let (resumed_bytes, started) = (bytes(all) - bytes(&missing), Instant::now());
-    let stream_count = missing.len().min(options.streams_max.max(1) as usize);
+    let is_early = |piece: &Piece| {
+        plan.tables
+            .get(piece.table)
+            .is_some_and(|it| it.is_in_extension)
+    };
+    missing.sort_by_key(|piece| !is_early(piece));
+    let early_count = missing.partition_point(is_early);
+    let phases = [(true, early_count), (false, missing.len() - early_count)];
     let (total_bytes, missing_bytes) = (bytes_by_table(all), bytes_by_table(&missing));
     let queue = Queue::new(plan.tables.len(), missing);
     let tables_done = queue
@@ -240,9 +250,10 @@ async fn copy_rows(
         bytes_done: resumed_bytes,
         ..CopyProgress::default()
     });
-    let streams = (0..stream_count).map(|_| async {
+    let (queue, total_bytes, missing_bytes) = (&queue, &total_bytes, &missing_bytes);
+    let run_stream = |is_early_phase: bool| async move {
         let mut stream = Stream::open(&options.source, &options.target).await?;
-        while let Some(piece) = queue.next() {
+        while let Some(piece) = queue.next_if(|it| is_early(it) == is_early_phase) {
             let Some(table) = plan.tables.get(piece.table) else {
                 continue;
             };
@@ -253,8 +264,8 @@ async fn copy_rows(
                     .entry(piece.table)
                     .or_insert_with(|| TableCopy {
                         name: table.name.to_string(),
-                        bytes: of_table(&total_bytes),
-                        bytes_done: of_table(&total_bytes) - of_table(&missing_bytes),
+                        bytes: of_table(total_bytes),
+                        bytes_done: of_table(total_bytes) - of_table(missing_bytes),
                     });
             });
             stream.copy_piece(snapshot, table, &piece).await?;
@@ -264,7 +275,11 @@ async fn copy_rows(
                 progress.estimate(resumed_bytes, started.elapsed());
             });
         }
-        Ok(())
-    });
-    try_join_all(streams).await.map(drop)
+        Ok::<_, CopyError>(())
+    };
+    for (is_early_phase, piece_count) in phases {
+        let stream_count = piece_count.min(options.streams_max.max(1) as usize);
+        try_join_all((0..stream_count).map(|_| run_stream(is_early_phase))).await?;
+    }
+    Ok(())
 }

@@ -12,8 +12,8 @@ use pgcapture_engine::{
         ddl::{Context, fills_view, with_login, without_data},
         effects::{DroppedObject, Effects},
         fallback::{
-            Fallback, FallbackContext, is_transient, is_undefined, needs_type_owner,
-            updated_extension,
+            Fallback, FallbackContext, extension_version, is_transient, is_undefined,
+            needs_type_owner, updated_extension,
         },
         grants::{changes_only_privileges, without_grants},
         owner_clauses::named_owners,
@@ -144,14 +144,17 @@ impl Writer<'_> {
         statement: &Statement<'s>,
     ) -> Result<(Attempt, FallbackContext<'s>), Abort> {
         let tag = statement.tag;
-        let updates_trusted_extension = match updated_extension(tag, statement.sql) {
-            Some(name) if self.stand_ins.is_some() => {
-                self.session.is_trusted_extension(&name).await?
+        let (mut updates_trusted_extension, mut has_newer_extension) = (false, false);
+        if let Some(name) = updated_extension(tag, statement.sql) {
+            updates_trusted_extension =
+                self.stand_ins.is_some() && self.session.is_trusted_extension(&name).await?;
+            if let Some(version) = extension_version(statement.sql) {
+                has_newer_extension = self.session.has_newer_extension(&name, &version).await?;
             }
-            _ => false,
-        };
+        }
         let circumstances = FallbackContext {
             updates_trusted_extension,
+            has_newer_extension,
             is_by_superuser: statement.effects.is_some_and(|it| it.superuser)
                 // Earlier releases do not record this flag. An extension script is not code of the
                 // statement's author.

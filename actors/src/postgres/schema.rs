@@ -136,7 +136,7 @@ pub async fn compare(
     Ok(confirmed)
 }
 
-/// Makes statements that PostgreSQL has printed find the `=` operators of extensions, if they may need them. They must run in a
+/// Makes statements that PostgreSQL has printed find the comparison operators of extensions, if they may need them. They must run in a
 /// transaction whose search path has only the system's schemas.
 pub(super) fn with_extension_operators(statements: &str) -> String {
     match has_implicit_operator(statements) {

@@ -71,3 +71,28 @@ async fn an_unusable_target_is_rejected_before_the_copy_starts() {
     let rejected = failed_checks(&harness.server, "r").await;
     assert_eq!(rejected[0].0, codes::NOTHING_TO_COPY.code);
 }
+
+#[tokio::test]
+async fn rows_that_are_partitioned_by_the_hash_of_an_enum_are_rejected() {
+    let schema = "CREATE TYPE e AS ENUM ('a'); CREATE TABLE h (k e) PARTITION BY HASH (k); \
+         CREATE TABLE h0 PARTITION OF h FOR VALUES WITH (MODULUS 1, REMAINDER 0); INSERT INTO h VALUES ('a'); \
+         CREATE PUBLICATION p FOR TABLE h";
+    let harness = Harness::start(schema).await;
+    harness.replica("r").await;
+    let failed = failed_checks(&harness.server, "r").await;
+    assert!(
+        matches!(&failed[..], [("PGC-I26", text)] if text.ends_with("public.h")),
+        "{failed:?}"
+    );
+}
+
+#[tokio::test]
+async fn the_members_of_an_installed_extension_are_no_conflict() {
+    let extension = "CREATE EXTENSION dblink; CREATE EXTENSION pg_buffercache";
+    let schema = format!(
+        "{extension}; CREATE TABLE t (v dblink_pkey_results); CREATE PUBLICATION p FOR TABLE t"
+    );
+    let harness = Harness::start(&schema).await;
+    harness.replica("r").await.run(extension).await;
+    harness.copy("r").await.unwrap();
+}

@@ -11,6 +11,7 @@ const CAUSED_BY_ROWS: [&str; 3] = ["22", "23", "P0"];
 /// SQLSTATEs of a relation, function, schema or other object that does not exist.
 const UNDEFINED: [&str; 4] = ["42P01", "42883", "3F000", "42704"];
 const FEATURE_NOT_SUPPORTED: &str = "0A000";
+const INVALID_PARAMETER_VALUE: &str = "22023";
 const FOREIGN_KEY_VIOLATION: &str = "23503";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
@@ -65,6 +66,8 @@ pub struct FallbackContext<'a> {
     pub is_by_superuser: bool,
     /// Whether the statement does nothing but update an extension whose scripts run as a superuser for every role.
     pub updates_trusted_extension: bool,
+    /// Whether the statement updates an extension to an older version than the replica has.
+    pub has_newer_extension: bool,
     /// Whether the source recorded the names of the dropped objects.
     pub names_drops: bool,
     /// The result of [`only_sets_role`](super::role_clause::only_sets_role).
@@ -96,6 +99,16 @@ pub fn updated_extension(tag: &str, sql: &str) -> Option<String> {
     name.filter(|_| is_update).map(|it| identifier(it.text))
 }
 
+/// Returns the version that an `ALTER EXTENSION … UPDATE TO` names.
+#[must_use]
+pub fn extension_version(sql: &str) -> Option<String> {
+    let version = Tokens(sql).filter(|it| it.kind != Kind::Space).nth(5)?.text;
+    let literal = version
+        .strip_prefix('\'')
+        .and_then(|it| it.strip_suffix('\''));
+    Some(literal.map_or_else(|| identifier(version), str::to_owned))
+}
+
 /// Returns whether an error is transient, so that the same statement can be retried later.
 #[must_use]
 pub fn is_transient(sqlstate: &str) -> bool {
@@ -113,6 +126,10 @@ impl FallbackContext<'_> {
     /// conflict.
     #[must_use]
     pub fn fallback(&self, sqlstate: &str, tried: &[Fallback]) -> Option<Fallback> {
+        // The initial copy installs the default version of the replica's server.
+        if self.has_newer_extension && sqlstate == INVALID_PARAMETER_VALUE {
+            return Some(Fallback::Skip).filter(|it| !tried.contains(it));
+        }
         let makes_view = self.tag == "CREATE MATERIALIZED VIEW";
         let is_of_rows = self.can_copy
             && !makes_view
@@ -251,6 +268,14 @@ mod tests {
         assert_eq!(name("CIText update to '1.6'").as_deref(), Some("citext"));
         assert_eq!(name("\"uuid-ossp\" UPDATE").as_deref(), Some("uuid-ossp"));
         assert_eq!(name("update ADD TABLE t"), None);
+        for (rest, expected) in [
+            ("", None),
+            (" TO '1.6'", Some("1.6")),
+            (" TO \"1.6\"", Some("1.6")),
+        ] {
+            let version = extension_version(&format!("ALTER EXTENSION citext UPDATE{rest}"));
+            assert_eq!(version.as_deref(), expected);
+        }
     }
 
     #[test]

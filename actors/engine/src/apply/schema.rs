@@ -22,7 +22,7 @@ const KEYS_NAMED_MAX: usize = 100;
 
 /// Aspects whose values appear in messages. Other definitions can be long or contain secrets.
 const PRINTABLE_ASPECTS: [&str; 11] = [
-    "equality operators",
+    "operators and functions",
     "owner",
     "grants",
     "MAINTAIN grants",

@@ -28,6 +28,7 @@ pub const ALL: &[&ErrorCode] = &[
     &SNAPSHOT_UNCERTAIN,
     &OTHER_LOCALE,
     &PARTLY_PUBLISHED,
+    &ENUM_HASH,
 ];
 
 pub const NO_TOOLS: ErrorCode = ErrorCode {
@@ -267,4 +268,12 @@ pub const PARTLY_PUBLISHED: ErrorCode = ErrorCode {
            references a row that a row filter omits.",
     next: "publish the columns and rows, or leave the table out with --tables; otherwise do not use these columns on \
            the replica",
+};
+
+pub const ENUM_HASH: ErrorCode = ErrorCode {
+    code: "PGC-I26",
+    title: "a table is partitioned by the hash of an enum",
+    text: "The hash of an enum's label depends on its OID, which differs on the replica. The rows would belong to other \
+           partitions there, so the partitions cannot be copied.",
+    next: "partition the table by a list of labels or by another column, or leave it out with --tables",
 };

@@ -317,11 +317,9 @@ async fn check_replica(
         let text = format!("extension {name} is not available on the replica's server");
         findings.push(Finding::failed(&codes::EXTENSION_MISSING, text));
     }
-    findings.push(
-        match target::conflicting_relations(replica, &plan.created).await? {
-            Some(names) => Finding::failed(&codes::NOT_EMPTY, names),
-            None => Finding::passed("no objects with these names exist yet"),
-        },
-    );
+    findings.push(match target::conflicting_relations(replica, plan).await? {
+        Some(names) => Finding::failed(&codes::NOT_EMPTY, names),
+        None => Finding::passed("no objects with these names exist yet"),
+    });
     Ok(())
 }

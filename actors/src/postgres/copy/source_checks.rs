@@ -27,6 +27,10 @@ const UNREADABLE_SEQUENCES: &str = "SELECT c.oid::regclass::text FROM pg_class c
 const TEXT_RANGES: &str = "SELECT partrelid::regclass::text FROM pg_partitioned_table WHERE partstrat = 'r' \
      AND 100 = ANY (partcollation) AND partrelid IN (SELECT pg_partition_ancestors(id) FROM unnest($1::oid[]) id) ORDER BY 1";
 
+const ENUM_HASHES: &str = "SELECT partrelid::regclass::text FROM pg_partitioned_table \
+     WHERE partstrat = 'h' AND EXISTS (SELECT FROM pg_opclass WHERE oid = ANY (partclass) AND opcintype = 'anyenum'::regtype) \
+     AND partrelid IN (SELECT pg_partition_ancestors(id) FROM unnest($1::oid[]) id) ORDER BY 1";
+
 const REFERENCES: &str = "SELECT format('%I of %s', conname, conrelid::regclass) FROM pg_constraint \
      WHERE contype = 'f' AND conrelid = ANY ($1) AND confrelid = ANY ($2) ORDER BY 1";
 
@@ -54,7 +58,15 @@ pub(super) async fn errors(source: &mut Connection, plan: &Plan) -> Result<Vec<P
     let sequences = source
         .query_column(UNREADABLE_SEQUENCES, &[&plan.sequences])
         .await?;
+    let filled = plan.tables.iter().filter(|it| it.size.pages > 0);
+    let filled = Vec::from_iter(filled.map(|it| it.oid));
+    let hashed = source.query_column(ENUM_HASHES, &[&filled]).await?;
     let problems = [
+        problem(
+            &codes::ENUM_HASH,
+            "tables that are partitioned by the hash of an enum",
+            &hashed,
+        ),
         problem(
             &dump_source::ROW_SECURITY,
             "row security hides rows from the source's role",

@@ -46,6 +46,8 @@ pub struct CopyTable {
     /// The name on both the source and the replica.
     pub name: TableName,
     pub size: TableSize,
+    /// Whether it belongs to an extension, whose functions may read it.
+    pub is_in_extension: bool,
     /// The table itself, or the partitioned table under whose name it is published.
     pub(in crate::postgres) published_as: TableName,
     pub(super) oid: u32,
@@ -354,6 +356,7 @@ fn heaps_sql(version: u32) -> String {
            / current_setting('block_size')::int AS pages, \
          coalesce(CASE h.relkind WHEN 'r' THEN pg_table_size(h.oid) END, 0) AS bytes, \
          coalesce(c.columns, '') AS columns, \
+         EXISTS (SELECT FROM pg_depend WHERE classid = h.tableoid AND objid = h.oid AND deptype = 'e') AS is_in_extension, \
          c.is_text IS TRUE AS is_text, {filter} AS row_filter, c.numbers AS attnums \
          FROM {published} p \
          JOIN pg_namespace ln ON ln.nspname = p.schemaname \
@@ -389,6 +392,7 @@ fn table(row: &Row) -> Result<CopyTable, PgError> {
             pages: row.get("pages")?,
             bytes: row.get("bytes")?,
         },
+        is_in_extension: row.get("is_in_extension")?,
         oid: row.get("oid")?,
         columns: row.get("columns")?,
         is_text: row.get("is_text")?,

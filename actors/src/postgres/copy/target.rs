@@ -10,7 +10,6 @@ use std::collections::HashMap;
 
 use pgcapture_engine::{
     codes::initial_copy as codes,
-    dump::TableName,
     excerpt::short_list,
     lsn::Lsn,
     tables::coverage::{quote_ident, sql_name},
@@ -154,7 +153,7 @@ impl Target {
         if let Some(error) = obstacles.errors.into_iter().next() {
             return Err(error);
         }
-        let found = conflicting_relations(&mut self.connection, &plan.created).await;
+        let found = conflicting_relations(&mut self.connection, plan).await;
         let found = found.map_err(CopyError::on_target("check for existing objects"))?;
         match found {
             None => Ok(()),
@@ -374,11 +373,11 @@ pub(super) async fn connect(config: &Config) -> Result<Connection, CopyError> {
     connected.map_err(CopyError::on_target("connect"))
 }
 
-/// Returns a message that names the relations in `created` that already exist. Ignores the objects of
-/// an unfinished copy, which are recreated.
+/// Returns a message that names the plan's relations that already exist. Ignores the objects of an unfinished copy,
+/// which are recreated, and the members of an installed extension unless the copy would replace their rows.
 pub(super) async fn conflicting_relations(
     connection: &mut Connection,
-    made: &[TableName],
+    plan: &Plan,
 ) -> Result<Option<String>, PgError> {
     let has_marks = "SELECT to_regclass('pgcapture.copies') IS NOT NULL";
     let has_marks: bool = connection.query_value(has_marks, &[]).await?;
@@ -391,12 +390,15 @@ pub(super) async fn conflicting_relations(
     } else {
         "SELECT 0::oid"
     };
-    let names: Vec<String> = made.iter().map(sql_name).collect();
+    let names: Vec<String> = plan.created.iter().map(sql_name).collect();
+    let copied = Vec::from_iter(plan.tables.iter().map(|it| sql_name(&it.name)));
     let sql = format!(
         "SELECT name FROM unnest($1) name \
-         WHERE to_regclass(name) IS NOT NULL AND to_regclass(name)::oid NOT IN ({ours})"
+         WHERE to_regclass(name) IS NOT NULL AND to_regclass(name)::oid NOT IN ({ours}) \
+         AND (name = ANY ($2) OR NOT EXISTS (SELECT FROM pg_class c JOIN pg_depend ON deptype = 'e' \
+           AND (classid, objid) IN ((c.tableoid, c.oid), ('pg_type'::regclass, reltype)) WHERE c.oid = to_regclass(name)))"
     );
-    let existing: Vec<String> = connection.query_column(&sql, &[&names]).await?;
+    let existing: Vec<String> = connection.query_column(&sql, &[&names, &copied]).await?;
     let named = short_list(&existing, REPORTED_MAX, ", ");
     Ok((!existing.is_empty()).then(|| format!("the replica already has {named}")))
 }

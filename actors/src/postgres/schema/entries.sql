@@ -239,6 +239,22 @@ expressions (kind, identity, part, aspect, list, probe_from) AS (
         FROM types t JOIN pg_constraint ON contypid = t.oid AND contype = 'c'
     UNION ALL SELECT kind, identity, '', 'argument defaults', pg_get_expr(proargdefaults, 0), '' FROM functions
 ),
+-- The same text can bind to another operator or overload. An extension's functions are left out, because their signatures
+-- change with its version. Up to 14, a generated column has the dependencies of its expression.
+bindings AS (
+    SELECT DISTINCT kind, identity, part, CASE refclassid WHEN 'pg_operator'::regclass THEN refobjid::regoperator::text
+        ELSE refobjid::regprocedure::text END COLLATE "C" AS name
+    FROM (SELECT classid, objid, subid, kind, identity, part FROM objects WHERE subid = 0 AND classid = ANY (
+            '{pg_class, pg_type, pg_proc, pg_constraint, pg_trigger, pg_rewrite, pg_policy, pg_statistic_ext}'::regclass[])
+        UNION ALL SELECT w.tableoid, w.oid, 0, kind, identity, '' FROM relations r
+            JOIN pg_rewrite w ON ev_class = r.oid AND ev_type = '1'
+        UNION ALL SELECT d.tableoid, d.oid, 0, kind, identity, part FROM columns
+            JOIN pg_attrdef d ON adrelid = attrelid AND adnum = attnum
+        UNION ALL SELECT 'pg_class'::regclass, attrelid, attnum, kind, identity, part FROM columns WHERE attgenerated <> ''
+    ) users JOIN pg_depend d USING (classid, objid)
+    WHERE objsubid = subid AND refobjid >= 16384 AND deptype <> 'e' AND (refclassid = 'pg_operator'::regclass
+        OR refclassid = 'pg_proc'::regclass AND refobjid NOT IN (SELECT objid FROM members WHERE classid = 'pg_proc'::regclass))
+),
 -- Built-in objects and those of extensions: only the grants that were changed after their creation.
 foreign_acls (classid, objid, subid, kind, identity, part, acl, default_acl) AS (
     SELECT tableoid, oid, 0, 'function', oid::regprocedure::text, '', proacl, acldefault('f', proowner) FROM pg_proc
@@ -276,16 +292,8 @@ facts (kind, identity, part, aspect, definition, probe, boundary) AS MATERIALIZE
             '^CREATE RULE (?:"[^"]*")+ AS[[:space:]]+ON ([A-Z]+) TO (?:"[^"]*"|[.])+',
             E'CREATE RULE probe AS ON \\1 TO pg_temp.pgcapture_probe')), NULL
         FROM relations r JOIN pg_rewrite w ON ev_class = r.oid AND ev_type <> '1', pg_get_ruledef(w.oid) rule
-    -- The text of JOIN ... USING does not show which operator it uses.
-    UNION ALL SELECT kind, identity, part, 'equality operators', string_agg(operator, ', ' ORDER BY operator), NULL, NULL FROM (
-        SELECT DISTINCT kind, identity, part, o.oid::regoperator::text COLLATE "C" AS operator
-        FROM (SELECT classid, objid, kind, identity, part FROM objects WHERE subid = 0 AND classid IN (
-                'pg_rewrite'::regclass, 'pg_policy'::regclass, 'pg_proc'::regclass)
-            UNION ALL SELECT w.tableoid, w.oid, kind, identity, '' FROM relations r
-                JOIN pg_rewrite w ON ev_class = r.oid AND ev_type = '1') queries
-        JOIN pg_depend USING (classid, objid)
-        JOIN pg_operator o ON refclassid = o.tableoid AND refobjid = o.oid AND oprname = '=' AND o.oid >= 16384) used
-        GROUP BY kind, identity, part
+    UNION ALL SELECT kind, identity, part, 'operators and functions', string_agg(name, ', ' ORDER BY name), NULL, NULL
+        FROM bindings GROUP BY kind, identity, part
     -- The body qualifies its parameters with the name of the function.
     UNION ALL SELECT kind, identity, '', 'body', body, concat('CREATE ', kind, ' pg_temp.', quote_ident(proname), '(',
             pg_get_function_arguments(oid), ')', ' RETURNS ' || pg_get_function_result(oid), ' LANGUAGE sql ', body), NULL

@@ -1,8 +1,8 @@
 -- Adds the schemas in which an extension defines `=` to the search path, until the end of the transaction.
 --
--- IS DISTINCT FROM, NULLIF, CASE and JOIN ... USING cannot name their operator's schema. Without this path, PostgreSQL would
--- reject them for `ltree`, and compare `citext` values as `text`. A schema is left out if one of its routines or operators could
--- be chosen instead of a built-in one.
+-- IS DISTINCT FROM, NULLIF, CASE, JOIN ... USING and comparisons of rows cannot name their operators' schemas. Without this
+-- path, PostgreSQL would reject them for `ltree`, and compare `citext` values as `text`. A schema is left out if one of its
+-- routines or operators could be chosen instead of a built-in one.
 WITH candidates AS (
     SELECT DISTINCT o.oprnamespace AS schema_id
     FROM pg_catalog.pg_operator AS o
@@ -11,8 +11,10 @@ WITH candidates AS (
 
 overloads (classid, objid, schema_id) AS (
     SELECT p.tableoid, p.oid, p.pronamespace FROM pg_catalog.pg_proc AS p
-    WHERE p.oid >= 16384 AND EXISTS (
-        SELECT 1 FROM pg_catalog.pg_proc AS b
+    WHERE p.oid >= 16384 AND (
+        -- A built-in routine with the same signature hides it. The result is NULL if none has its name.
+        SELECT bool_and(b.proargtypes <> p.proargtypes OR p.provariadic <> 0 OR p.pronargdefaults > 0)
+        FROM pg_catalog.pg_proc AS b
         WHERE b.proname = p.proname AND b.pronamespace = 'pg_catalog'::regnamespace
     )
     UNION ALL

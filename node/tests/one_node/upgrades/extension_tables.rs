@@ -135,3 +135,17 @@ async fn a_sequence_that_the_role_could_not_set_fails_the_plan() -> Result<()> {
     harness.node.run("upgrade start shop --to $NEW").await?;
     assert_equal_after("cutover", &harness, &new, "SELECT last_value FROM numbers").await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_tables_of_an_extension_are_copied_before_the_rows_that_need_them() -> Result<()> {
+    let script = "CREATE TABLE units (id int PRIMARY KEY); SELECT pg_extension_config_dump('units', ''); \
+         CREATE FUNCTION is_unit(int) RETURNS bool LANGUAGE sql AS 'SELECT EXISTS (SELECT FROM public.units WHERE id = $1)'";
+    let Some((harness, new)) = offering(script).await? else {
+        return Ok(());
+    };
+    let schema = "CREATE EXTENSION family; INSERT INTO units SELECT generate_series(1, 50000); \
+         CREATE TABLE t (id int PRIMARY KEY CHECK (is_unit(id))); INSERT INTO t VALUES (1)";
+    harness.captures(schema, "").await?;
+    harness.node.run("upgrade start shop --to $NEW").await?;
+    assert_equal_after("cutover", &harness, &new, "TABLE t").await
+}

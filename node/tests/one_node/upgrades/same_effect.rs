@@ -198,9 +198,9 @@ async fn rewritten_statements_keep_their_names_and_literals() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn comparisons_keep_the_operators_of_extensions() -> Result<()> {
-    let schema = "CREATE EXTENSION citext; CREATE EXTENSION ltree; CREATE ROLE author; \
+    let schema = "CREATE EXTENSION citext; CREATE EXTENSION ltree; CREATE ROLE author; CREATE FUNCTION now() RETURNS int RETURN 1; \
          CREATE TABLE t (id int PRIMARY KEY, email citext, path ltree, \
-           CHECK (CASE email WHEN 'ROOT' THEN false ELSE true END)); \
+           CHECK (CASE email WHEN 'ROOT' THEN false ELSE true END), CHECK ((id, email) > (0, 'a'))); \
          CREATE TABLE invites (email citext PRIMARY KEY); INSERT INTO invites VALUES ('ANN'); \
          INSERT INTO t VALUES (1, 'ann', 'a'); CREATE VIEW joined AS SELECT id FROM t JOIN invites USING (email); \
          CREATE VIEW moved AS SELECT id FROM t WHERE path IS DISTINCT FROM 'b'; \
@@ -220,27 +220,29 @@ async fn comparisons_keep_the_operators_of_extensions() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_join_with_another_operator_is_a_difference() -> Result<()> {
+async fn a_definition_that_binds_to_another_operator_or_function_is_a_difference() -> Result<()> {
     // The function keeps the copy from searching its schema.
     let schema = "CREATE EXTENSION citext; CREATE FUNCTION lower(int) RETURNS int RETURN 1; \
-         CREATE TABLE t (email citext PRIMARY KEY); CREATE VIEW joined AS SELECT 1 FROM t a JOIN t b USING (email)";
+         CREATE TABLE t (email citext PRIMARY KEY); CREATE VIEW joined AS SELECT 1 FROM t a JOIN t b USING (email); \
+         CREATE UNIQUE INDEX i ON t (NULLIF(email, '')); CREATE FUNCTION label(anyelement) RETURNS int LANGUAGE sql AS 'SELECT 1'; \
+         CREATE VIEW labelled AS SELECT label(1); CREATE FUNCTION label(int) RETURNS int RETURN 2";
     let (harness, _new) = upgrading(schema).await?;
     let rejected = format!(
-        "upgrade cutover shop {LONG_DOWNTIME} # 1: PGC-U14 … equality operators of view public.joined"
+        "upgrade cutover shop {LONG_DOWNTIME} # 1: PGC-U14 … operators and functions of index i … view public.joined … view public.labelled"
     );
     harness.node.run(&rejected).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn null_defaults_and_new_keywords_are_no_differences() -> Result<()> {
+async fn null_defaults_new_keywords_and_a_newer_extension_are_no_differences() -> Result<()> {
     let schema = "CREATE TABLE t (id int PRIMARY KEY, state varchar(9) DEFAULT 'new') PARTITION BY LIST (id); \
          CREATE TABLE leaf (LIKE t); ALTER TABLE t ATTACH PARTITION leaf DEFAULT; \
          CREATE TABLE u (id int PRIMARY KEY, a varchar(9) DEFAULT NULL); ALTER TABLE u ALTER a TYPE varchar; \
-         REVOKE SELECT ON information_schema.routines FROM PUBLIC";
+         CREATE EXTENSION citext VERSION '1.4'; REVOKE SELECT ON information_schema.routines FROM PUBLIC";
     let (harness, _new) = upgrading(schema).await?;
     harness
         .server
-        .sql("CREATE TABLE events (id int PRIMARY KEY, json jsonb, json_value text)")
+        .sql("CREATE TABLE events (id int PRIMARY KEY, json jsonb, json_value text); ALTER EXTENSION citext UPDATE TO '1.5'")
         .await?;
     let cutover = format!(
         "upgrade cutover shop {LONG_DOWNTIME} # the privileges of schema information_schema"

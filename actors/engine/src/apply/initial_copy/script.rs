@@ -58,14 +58,14 @@ impl<'a> AddedConstraint<'a> {
     }
 }
 
-/// Returns whether SQL that PostgreSQL has printed may look up the operator `=` without its schema.
+/// Returns whether SQL that PostgreSQL has printed may look up a comparison operator without its schema.
 #[must_use]
 pub fn has_implicit_operator(sql: &str) -> bool {
     let tokens = Tokens(sql).filter(|token| token.kind != Kind::Space);
     let tokens = Vec::from_iter(tokens.map(|token| token.text));
     let has_join = tokens.contains(&"JOIN");
     tokens.windows(2).any(|pair| match pair {
-        ["NULLIF", _] | ["DISTINCT", "FROM"] => true,
+        ["NULLIF", _] | ["DISTINCT", "FROM"] | ["ROW", "("] | [")", "IN"] => true,
         ["CASE", next] => *next != "WHEN",
         ["USING", "("] | ["NATURAL", _] => has_join,
         _ => false,
@@ -135,6 +135,8 @@ mod tests {
         for sql in [
             "a IS DISTINCT FROM b",
             "NULLIF(a, b)",
+            "ROW(a, b) < ROW(c, d)",
+            "(a, b) IN (TABLE t)",
             "CASE a WHEN b THEN 1 END",
             "t JOIN u USING (a)",
         ] {
