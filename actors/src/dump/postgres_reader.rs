@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use pgcapture_engine::{
     cluster::{self, TableLayout},
     codes,
-    dump::ReplicaFacts,
+    dump::{Heap, ReplicaFacts, TableName},
     lsn::Lsn,
     slot::history::{History, Server},
 };
@@ -182,6 +182,18 @@ impl PostgresReader {
     }
 }
 
+/// Only a standby has the source's OIDs, which reveal a table that was replaced under its name.
+fn identity<'h>(
+    heap: &'h Heap,
+    target: &ReadTarget,
+) -> (&'h TableName, &'h TableName, Option<u32>) {
+    (
+        &heap.name,
+        &heap.label,
+        (!target.replica.is_logical()).then_some(heap.oid),
+    )
+}
+
 fn to_position(history: Option<&History>, at: Lsn) -> Lsn {
     history.map_or(at, |history| history.position(at))
 }
@@ -236,8 +248,13 @@ impl RowReader for PostgresReader {
         let wanted = self.configs.history(&target.source.name).position(heaps.at);
         loop {
             let found = self.resolve_tables(target, tables).await?;
-            let names = BTreeSet::from_iter(found.tables.iter().map(|it| &it.heap.name));
-            let missing = heaps.names.iter().find(|it| !names.contains(it));
+            let planned =
+                BTreeSet::from_iter(found.tables.iter().map(|it| identity(&it.heap, target)));
+            let missing = heaps
+                .heaps
+                .iter()
+                .find(|it| !planned.contains(&identity(it, target)));
+            let missing = missing.map(|it| &it.name);
             // A logical replica that has caught up may still be partitioned differently. A standby's position
             // proves nothing, because it includes WAL that has not been replayed.
             let has_caught_up = target.replica.is_logical()

@@ -80,20 +80,46 @@ async fn resolve_table_again(
         Some(_) => found.heap.name == *name,
         None => found.heap.oid == table.heap.oid,
     });
-    if let Some(index) = same {
-        let replica = spread.first().map(str::to_owned);
-        return Ok(Some((found.tables.swap_remove(index), replica)));
+    let same = same.map(|index| {
+        (
+            found.tables.swap_remove(index),
+            spread.first().map(str::to_owned),
+        )
+    });
+    let has_oid = |it: &ResolvedTable| it.heap.oid == table.heap.oid;
+    if same
+        .as_ref()
+        .is_some_and(|(it, _)| has_oid(it) || table.heap.label == *name)
+    {
+        return Ok(same);
     }
-    // Only the OID identifies a renamed partition, and it differs between logical replicas.
-    if pin.is_none() && table.heap.label != *name {
+    if table.heap.label != *name {
         let label = [table.heap.label.to_string()];
-        let (siblings, _) = spread::resolve_tables(hub, targets, &label, false).await?;
-        if siblings.problems.is_empty() {
-            let renamed = siblings
+        let (siblings, spread) = spread::resolve_tables(hub, targets, &label, false).await?;
+        // Only the OID identifies a renamed partition, and it differs between logical replicas.
+        let replica = spread.first().map(str::to_owned);
+        let is_comparable = pin.is_none_or(|it| replica.as_ref() == Some(&it.replica));
+        if let Some(renamed) = siblings
+            .tables
+            .iter()
+            .find(|it| is_comparable && has_oid(it))
+        {
+            return Ok(Some((renamed.clone(), replica)));
+        }
+        // A partition that the plan lacks may have taken over the rows.
+        let is_planned = |sibling: &ResolvedTable| {
+            dump.tables.iter().any(|it| match pin {
+                Some(_) => it.heap.name == sibling.heap.name,
+                None => it.heap.oid == sibling.heap.oid,
+            })
+        };
+        if siblings.problems.is_empty()
+            && siblings
                 .tables
-                .into_iter()
-                .find(|it| it.heap.oid == table.heap.oid);
-            return Ok(renamed.map(|it| (it, None)));
+                .iter()
+                .all(|it| it.layout.pages_end == 0 || is_planned(it))
+        {
+            return Ok(same);
         }
     }
     let problem = found.problems.into_iter().next();

@@ -156,8 +156,10 @@ pub async fn published_names(
     publication: &str,
 ) -> Result<Vec<TableName>, PgError> {
     let published = publication_tables(connection.server_version(), "$1::name");
-    let sql =
-        format!("SELECT schemaname, tablename FROM {published} p WHERE schemaname <> 'pgcapture'");
+    let sql = format!(
+        "SELECT schemaname, tablename FROM {published} p WHERE schemaname <> 'pgcapture' AND (schemaname, tablename) NOT IN (\
+         SELECT nspname, relname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'f')"
+    );
     let rows = connection.query(&sql, &[&publication]).await?;
     rows.iter().map(published_name).collect()
 }

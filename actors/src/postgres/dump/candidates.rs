@@ -1,6 +1,10 @@
 //! Lists the heaps of a publication, on a dump source or on the source itself.
 
-use pgcapture_engine::{dump::TableName, lsn::Lsn, tables::pattern::TablePattern};
+use pgcapture_engine::{
+    dump::{Heap, TableName},
+    lsn::Lsn,
+    tables::pattern::TablePattern,
+};
 
 use super::facts::table_name;
 use crate::postgres::{
@@ -70,7 +74,8 @@ pub(super) async fn list(
 /// The heaps that table patterns match on the source.
 #[derive(Debug)]
 pub struct SourceHeaps {
-    pub names: Vec<TableName>,
+    /// Their `filenode` is zero.
+    pub heaps: Vec<Heap>,
     /// The server's LSN after the catalog was read.
     pub at: Lsn,
 }
@@ -88,10 +93,17 @@ impl SourceHeaps {
         let patterns = Vec::from_iter(patterns.iter().map(|it| TablePattern::lenient(it)));
         let heaps = list(&mut connection, &published).await?.into_iter();
         let heaps = heaps.filter(|heap| patterns.iter().any(|it| heap.matches(it)));
-        let names = heaps.map(|heap| heap.name).collect();
+        let heaps = heaps
+            .map(|it| Heap {
+                name: it.name,
+                label: it.label,
+                oid: it.oid,
+                filenode: 0,
+            })
+            .collect();
         let at = connection
             .query_value("SELECT pg_current_wal_lsn()", &[])
             .await?;
-        Ok(Self { names, at })
+        Ok(Self { heaps, at })
     }
 }

@@ -369,7 +369,7 @@ fn measured(
     if let Some(error) = unusable(&measurement.relkind, &measurement.relpersistence, &table) {
         return Err(error);
     }
-    if measurement.can_select != Some(true) {
+    if measurement.can_select == Some(false) {
         return Err(ReadError::NoSelect { table });
     }
     let (Some(filenode), Some(heap_bytes)) = (measurement.filenode, measurement.heap_bytes) else {

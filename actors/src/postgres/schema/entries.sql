@@ -244,7 +244,7 @@ expressions (kind, identity, part, aspect, list, probe_from) AS (
 bindings AS (
     SELECT DISTINCT kind, identity, part, CASE refclassid WHEN 'pg_operator'::regclass THEN refobjid::regoperator::text
         ELSE refobjid::regprocedure::text END COLLATE "C" AS name
-    FROM (SELECT classid, objid, subid, kind, identity, part FROM objects WHERE subid = 0 AND classid = ANY (
+    FROM (SELECT classid, objid, subid, kind, identity, part FROM objects WHERE subid = 0 AND classid = ANY(
             '{pg_class, pg_type, pg_proc, pg_constraint, pg_trigger, pg_rewrite, pg_policy, pg_statistic_ext}'::regclass[])
         UNION ALL SELECT w.tableoid, w.oid, 0, kind, identity, '' FROM relations r
             JOIN pg_rewrite w ON ev_class = r.oid AND ev_type = '1'
