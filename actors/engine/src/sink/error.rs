@@ -1,5 +1,7 @@
 //! The errors of a sink, and which of them are retried.
 
+use std::time::Duration;
+
 use crate::codes::{ErrorCode, sink};
 
 /// Maximum length of an error message, which can quote a target's response.
@@ -11,6 +13,10 @@ const MESSAGE_CHARS_MAX: usize = 1_000;
 pub struct SinkError {
     pub code: &'static ErrorCode,
     pub message: String,
+    /// The delay that the target has asked for. It is zero if the target has not asked.
+    pub retry_after: Duration,
+    /// Whether the failed attempt has delivered events that the next attempt with the same batch does not repeat.
+    pub has_progressed: bool,
     /// The option whose value is invalid.
     option: Option<Box<str>>,
 }
@@ -27,6 +33,8 @@ impl SinkError {
         Self {
             code,
             message: characters.take(MESSAGE_CHARS_MAX).map(printable).collect(),
+            retry_after: Duration::ZERO,
+            has_progressed: false,
             option: None,
         }
     }

@@ -93,7 +93,11 @@ impl Resync {
                 code = error.code.code,
                 "cannot finish a sink's resync: {error}"
             );
-            self.next_step = Instant::now() + self.backoff.next_delay(rand::random());
+            self.next_step = Instant::now()
+                + self
+                    .backoff
+                    .next_delay(rand::random())
+                    .max(error.retry_after);
         }
         self.status.send_if_modified(|status| {
             let is_changed = status.resync_error != problem;

@@ -52,6 +52,11 @@ impl Retry {
             return Err(error);
         }
         self.idle_since = None;
+        // A target that limits its rate fails again and again, but works.
+        if error.has_progressed {
+            self.failing_since = None;
+            self.backoff.reset();
+        }
         let elapsed = self
             .failing_since
             .get_or_insert_with(Instant::now)
@@ -63,7 +68,10 @@ impl Retry {
             );
             return Err(SinkError::new(&sink::RETRIES_EXHAUSTED, message));
         }
-        let delay = self.backoff.next_delay(rand::random());
+        let delay = self
+            .backoff
+            .next_delay(rand::random())
+            .max(error.retry_after);
         tracing::warn!(
             sink = self.sink,
             code = error.code.code,

@@ -110,6 +110,27 @@ impl Repairs for NoRepairs {
     }
 }
 
+/// When a failed write returns its error instead of retrying.
+#[derive(Clone, Copy)]
+enum GiveUp {
+    Never,
+    /// A new batch would repeat the events that the target has already taken.
+    UnlessProgressed,
+    Always,
+}
+
+impl GiveUp {
+    /// Only a new session can continue from the position of another instance.
+    fn applies_to(self, error: &SinkError) -> bool {
+        is_fenced(error)
+            || match self {
+                Self::Never => false,
+                Self::UnlessProgressed => !error.has_progressed,
+                Self::Always => true,
+            }
+    }
+}
+
 pub(super) struct TargetWriter {
     definition: Definition,
     host: Arc<dyn Host>,
@@ -238,7 +259,7 @@ impl TargetWriter {
         }
         let mut work = Work::default();
         work.batch.events = ends;
-        match self.write_work(work, retry, true).await {
+        match self.write_work(work, retry, GiveUp::Always).await {
             Err(error) if error.is_retryable() && !is_fenced(&error) => {
                 self.sink = None;
                 Ok(Some(error))
@@ -250,15 +271,18 @@ impl TargetWriter {
     /// Makes all of `work` durable.
     pub(super) async fn write(&mut self, work: Work, retry: &mut Retry) -> Result<(), SinkError> {
         // Ending the session frees the batch's memory, but a new session would write the same dead letters again.
-        let may_give_up = retry.is_large_write_pending && work.dead_letters.is_empty();
-        self.write_work(work, retry, may_give_up).await
+        let give_up = match retry.is_large_write_pending && work.dead_letters.is_empty() {
+            true => GiveUp::UnlessProgressed,
+            false => GiveUp::Never,
+        };
+        self.write_work(work, retry, give_up).await
     }
 
     async fn write_work(
         &mut self,
         work: Work,
         retry: &mut Retry,
-        mut may_give_up: bool,
+        mut give_up: GiveUp,
     ) -> Result<(), SinkError> {
         let Work {
             mut requests,
@@ -298,8 +322,8 @@ impl TargetWriter {
         let position = batch.position;
         let mut batch = Arc::new(batch);
         while !batch.events.is_empty() {
-            let (written, rejected) = self.write_batch(&batch, retry, may_give_up).await?;
-            may_give_up = false;
+            let (written, rejected) = self.write_batch(&batch, retry, give_up).await?;
+            give_up = GiveUp::Never;
             let mut rest = Batch {
                 events: Vec::new(),
                 position,
@@ -332,13 +356,12 @@ impl TargetWriter {
     }
 
     /// Retries until the target takes or rejects the batch. Returns the number of leading events that
-    /// need no repeat, and the reasons of the rejected events by index. With `may_give_up`, the first
-    /// failure is returned.
+    /// need no repeat, and the reasons of the rejected events by index. `give_up` applies to the first failure.
     async fn write_batch(
         &mut self,
         batch: &Arc<Batch>,
         retry: &mut Retry,
-        may_give_up: bool,
+        mut give_up: GiveUp,
     ) -> Result<(usize, BTreeMap<usize, String>), SinkError> {
         let advances = batch.position > self.stored;
         loop {
@@ -351,12 +374,9 @@ impl TargetWriter {
                 Err(WriteError::Rejected { written, events }) => {
                     return Ok((written, events.into_iter().collect()));
                 }
-                // Only a new session can continue from the position of another instance.
-                Err(WriteError::Failed(error)) if may_give_up || is_fenced(&error) => {
-                    return Err(error);
-                }
+                Err(WriteError::Failed(error)) if give_up.applies_to(&error) => return Err(error),
                 Err(WriteError::Failed(error)) => {
-                    self.sink = None;
+                    (self.sink, give_up) = (None, GiveUp::Never);
                     retry.wait(error).await?;
                 }
             }
@@ -428,7 +448,7 @@ impl TargetWriter {
                 Some(sink) => Ok(Some(sink)),
                 None => self.open_dead_letters().await,
             };
-            let error = match opened {
+            let mut error = match opened {
                 Ok(None) => return Err(first.to_error()),
                 Ok(Some(mut sink)) => match sink.write(&batch).await {
                     Ok(()) => {
@@ -449,8 +469,8 @@ impl TargetWriter {
                 },
                 Err(error) => error,
             };
-            let message = format!("cannot write dead letters: {error}");
-            retry.wait(SinkError::new(error.code, message)).await?;
+            error.message.insert_str(0, "cannot write dead letters: ");
+            retry.wait(error).await?;
         }
     }
 }

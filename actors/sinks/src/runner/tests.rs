@@ -42,6 +42,8 @@ use crate::{
 /// What the target does with a write.
 enum Response {
     Fails(&'static ErrorCode),
+    /// Asks for a delay of one minute. The value is [`SinkError::has_progressed`].
+    Throttles(bool),
     /// Stores the batch, but the response is lost.
     StoresAndFails,
     Rejects(usize),
@@ -171,6 +173,12 @@ impl Sink for Shared {
             }
             Some(Response::StoresAndFails) => failed(&sink::UNAVAILABLE),
             Some(Response::Fails(code)) => return failed(code),
+            Some(Response::Throttles(has_progressed)) => {
+                let mut error = SinkError::new(&sink::UNAVAILABLE, "scripted");
+                (error.retry_after, error.has_progressed) =
+                    (Duration::from_secs(60), has_progressed);
+                return Err(error.into());
+            }
             Some(Response::Rejects(index)) => {
                 let events = vec![(index, "too large".to_owned())];
                 return Err(WriteError::Rejected { written: 0, events });
@@ -359,6 +367,15 @@ async fn a_dead_target_stops_the_reader_and_halts_the_sink_at_the_retry_limit() 
     assert!(status.error.unwrap().message.contains("PGC-K08"));
     let world = shared.world();
     assert_eq!((world.acked, world.delivered), (0, 6));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_throttling_target_sets_the_delay_and_halts_the_sink_only_if_it_takes_nothing() {
+    for (has_progressed, expected) in [(true, (State::Running, 3)), (false, (State::Halted, 0))] {
+        let shared = Shared::new(3, (0..5).map(|_| Response::Throttles(has_progressed)));
+        let status = shared.run(&[("retry_for", "2m")]).await;
+        assert_eq!((status.state, shared.world().acked), expected);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -12,7 +12,7 @@ use reqwest::{
     Client, StatusCode,
     header::{AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER},
 };
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::timeout;
 
 use super::{
     config::Config,
@@ -63,9 +63,6 @@ impl Delivery {
         batch: &Arc<Batch>,
         progress: &mut Progress,
     ) -> Result<(), WriteError> {
-        if let Some(time) = progress.not_before.take() {
-            sleep_until(time).await;
-        }
         while let Some(range) = progress.next(batch.events.len()) {
             let first = range.start;
             let (event_count, request) = self.build(batch, range, progress).await?;
@@ -89,7 +86,7 @@ impl Delivery {
                 }
                 Outcome::Failed(mut error) => {
                     if let Some(delay) = retry_after.filter(|_| error.is_retryable()) {
-                        progress.not_before = Some(Instant::now() + delay);
+                        error.retry_after = delay;
                         let seconds = delay.as_secs();
                         error.message += &format!("; waiting {seconds}s for Retry-After");
                     }
@@ -154,8 +151,10 @@ impl Sink for Delivery {
     async fn write(&mut self, batch: &Arc<Batch>) -> Result<(), WriteError> {
         let mut progress =
             Progress::resume(batch).unwrap_or_else(|| Progress::new(clock::now(), rand::random()));
-        let result = self.deliver(batch, &mut progress).await;
-        if matches!(result, Err(WriteError::Failed(_))) {
+        let written_before = progress.written;
+        let mut result = self.deliver(batch, &mut progress).await;
+        if let Err(WriteError::Failed(error)) = &mut result {
+            error.has_progressed = progress.written > written_before;
             progress.suspend(batch);
         }
         result

@@ -10,7 +10,6 @@ use std::{
 };
 
 use pgcapture_engine::{lsn::PgTime, sink::event::Batch};
-use tokio::time::Instant;
 
 /// The batches whose last write failed. A sink writes one batch at a time, and each access removes
 /// the entries of dropped batches, so there is at most one entry per sink.
@@ -19,15 +18,13 @@ static SUSPENDED: Mutex<Vec<(Weak<Batch>, Progress)>> = Mutex::new(Vec::new());
 #[derive(Debug)]
 pub(super) struct Progress {
     /// The number of leading events that the receiver has accepted.
-    written: usize,
+    pub(super) written: usize,
     /// The ends of requests that are already cut, with the nearest last.
     ends: Vec<usize>,
     /// Distinguishes this batch from an equal one.
     nonce: u64,
     /// The time of writing in the events, which is the same for every attempt.
     pub(super) started: PgTime,
-    /// The time that the receiver has asked for with `Retry-After`.
-    pub(super) not_before: Option<Instant>,
 }
 
 impl Progress {
@@ -37,7 +34,6 @@ impl Progress {
             ends: Vec::new(),
             nonce,
             started,
-            not_before: None,
         }
     }
 

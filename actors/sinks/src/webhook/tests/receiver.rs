@@ -63,8 +63,8 @@ async fn a_retry_repeats_only_the_failed_request(receiver: &Receiver) -> Result<
         // The failed request is the second half of a split, which a new sink must cut the same way.
         receiver.respond_with(&[200, 413, 200, 503, 500])?;
         let batch = inserts(1..100);
-        failure(write(&target, &batch).await);
-        failure(write(&target, &batch).await);
+        assert!(failure(write(&target, &batch).await).has_progressed);
+        assert!(!failure(write(&target, &batch).await).has_progressed);
         write(&target, &batch).await.unwrap();
         assert_eq!(receiver.events()?.len(), 99);
         let attempts = receiver.attempts()?;

@@ -13,7 +13,6 @@ use tokio::{
     },
     net::TcpListener,
     task::JoinSet,
-    time::Instant,
 };
 use tokio_rustls::TlsAcceptor;
 
@@ -210,15 +209,18 @@ async fn requests_reuse_the_connection() {
 }
 
 #[tokio::test]
-async fn retry_after_delays_the_attempt_of_the_next_sink() {
+async fn retry_after_is_reported_and_the_next_attempt_is_signed_again() {
     let head = "HTTP/1.1 429 X\r\nretry-after: 1\r\ncontent-length: 0\r\n\r\n";
     let server = Server::start(head, "", None).await;
     let (target, batch) = (target(&server.url, &[]), inserts(1..2));
-    let started = Instant::now();
     let error = failure(write(&target, &batch).await);
     assert!(error.message.contains("1s for Retry-After"), "{error}");
+    assert_eq!(
+        (error.retry_after, error.has_progressed),
+        (Duration::from_secs(1), false)
+    );
+    tokio::time::sleep(error.retry_after).await;
     failure(write(&target, &batch).await);
-    assert!(started.elapsed() >= Duration::from_secs(1));
     let requests = server.requests();
     let header = |request: usize, name: &str| {
         let mut lines = requests[request].lines();
