@@ -166,7 +166,8 @@ impl Schemas {
                 .map_or(self.incarnation, Lsn::incarnation);
             let follows_gap = gap.take_if(|gap| *gap < *index).is_some();
             if mem::replace(&mut self.incarnation, incarnation) != incarnation || follows_gap {
-                (self.tracker, catalog, parser) = Default::default();
+                self.tracker.forget_schemas();
+                (catalog, parser) = Default::default();
             }
             let encoded = entry.inner().map_err(malformed)?;
             let parsed = parser.parse(encoded).map_err(malformed)?;

@@ -230,7 +230,9 @@ impl SchemaTracker {
         self.tables.retain(|_, tables| !tables.is_empty());
     }
 
-    fn forget_schemas(&mut self) {
+    /// Call this where statements may have been missed, or the OIDs are those of another database. The names of dropped tables
+    /// stay valid.
+    pub fn forget_schemas(&mut self) {
         self.tables.clear();
         self.enums.clear();
         self.column_count = 0;

@@ -270,3 +270,20 @@ fn a_statement_keeps_the_generated_columns_that_are_published() {
     let sent = SchemaTracker::default().statement(recorded, |_, _| true);
     assert_eq!(numbers(&sent[0]), [("id", 1), ("b", 3)]);
 }
+
+#[test]
+fn the_name_of_a_dropped_table_outlives_the_schemas() {
+    let mut tracker = SchemaTracker::default();
+    let drop = Recorded {
+        statement: Statement::Drop(vec![TableName::public("t")]),
+        ..Recorded::default()
+    };
+    tracker.statement(drop, |_, _| true);
+    tracker.forget_schemas();
+    let create = Recorded {
+        statement: Statement::Create,
+        schemas: vec![table(Origin::Catalog, &["id"])],
+        ..Recorded::default()
+    };
+    assert!(tracker.statement(create, |_, _| true)[0].reuses_name);
+}
