@@ -15,6 +15,8 @@ mod keys;
 
 pub mod cut;
 
+pub mod matching;
+
 pub mod pace;
 
 pub mod schedule;

@@ -3,7 +3,7 @@
 //! Keeps one connection pool per dump source for as long as its definition is unchanged.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fmt::Debug,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use pgcapture_engine::{
     cluster::{self, TableLayout},
     codes,
-    dump::{Heap, ReplicaFacts, TableName},
+    dump::ReplicaFacts,
     lsn::Lsn,
     slot::history::{History, Server},
 };
@@ -182,18 +182,6 @@ impl PostgresReader {
     }
 }
 
-/// Only a standby has the source's OIDs, which reveal a table that was replaced under its name.
-fn identity<'h>(
-    heap: &'h Heap,
-    target: &ReadTarget,
-) -> (&'h TableName, &'h TableName, Option<u32>) {
-    (
-        &heap.name,
-        &heap.label,
-        (!target.replica.is_logical()).then_some(heap.oid),
-    )
-}
-
 fn to_position(history: Option<&History>, at: Lsn) -> Lsn {
     history.map_or(at, |history| history.position(at))
 }
@@ -248,13 +236,14 @@ impl RowReader for PostgresReader {
         let wanted = self.configs.history(&target.source.name).position(heaps.at);
         loop {
             let found = self.resolve_tables(target, tables).await?;
-            let planned =
-                BTreeSet::from_iter(found.tables.iter().map(|it| identity(&it.heap, target)));
-            let missing = heaps
-                .heaps
-                .iter()
-                .find(|it| !planned.contains(&identity(it, target)));
-            let missing = missing.map(|it| &it.name);
+            let replica = target
+                .replica
+                .is_logical()
+                .then_some(target.replica.name.as_str());
+            let missing = found
+                .lookup(replica)
+                .first_missing(&heaps.heaps)
+                .map(|it| &it.name);
             // A logical replica that has caught up may still be partitioned differently. A standby's position
             // proves nothing, because it includes WAL that has not been replayed.
             let has_caught_up = target.replica.is_logical()

@@ -9,7 +9,10 @@ use std::fmt::Debug;
 use async_trait::async_trait;
 use pgcapture_engine::{
     cluster::{Replica, Source, TableLayout},
-    dump::{DumpId, Extent, Heap, KeyRange, ReplicaFacts},
+    dump::{
+        DumpId, Extent, Heap, KeyRange, ReplicaFacts,
+        matching::{FoundHeap, Lookup},
+    },
     lsn::Lsn,
 };
 
@@ -82,6 +85,20 @@ pub struct ResolvedTables {
     /// Requested or matched relations that cannot be dumped: missing, a view, not published, or
     /// lacking privileges.
     pub problems: Vec<DumpError>,
+}
+
+impl ResolvedTables {
+    /// `replica` is the logical replica that has these tables, if any.
+    pub(super) fn lookup<'a>(&'a self, replica: Option<&'a str>) -> Lookup<'a> {
+        let heaps = self.tables.iter().map(|it| FoundHeap {
+            heap: &it.heap,
+            is_empty: it.layout.pages_end == 0,
+        });
+        Lookup {
+            heaps: heaps.collect(),
+            replica,
+        }
+    }
 }
 
 /// A heap that can be read.

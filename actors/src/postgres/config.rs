@@ -199,6 +199,16 @@ impl Config {
         self
     }
 
+    /// Like [`Self::on_primary`], but a single host may be a standby, so that the caller can explain that.
+    #[must_use]
+    pub fn skipping_standbys(self) -> Self {
+        if self.hosts.len() > 1 {
+            self.on_primary()
+        } else {
+            self
+        }
+    }
+
     /// Returns the files and variables named by the connection string that hold secrets or
     /// credentials: the client certificate, its key, the key's password and the password file.
     #[must_use]

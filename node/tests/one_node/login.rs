@@ -23,6 +23,18 @@ async fn a_url_that_briefly_points_to_a_standby_is_not_treated_as_a_lost_slot() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_dump_from_the_source_itself_skips_the_standbys_in_its_url() -> Result<()> {
+    let harness = Harness::start(PROGRAM).await?;
+    let standby = harness.server.standby().await?;
+    let url = standby.url_or(&harness.server);
+    let (url, _attributes) = url.split_once('?').unwrap();
+    let commands = format!(
+        "replica add r1 --source shop --kind source --url {url}\ndump start shop --detach --table public.*"
+    );
+    harness.node.run(&commands).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn omitted_connection_settings_come_from_the_cli_users_environment() -> Result<()> {
     let server = Server::setup().hba("host all keeper all scram-sha-256");
     let (server, mut node) = tokio::try_join!(server.start(), Node::start(PROGRAM))?;

@@ -71,7 +71,7 @@ pub const DROPPED: ErrorCode = ErrorCode {
     title: "the table was dropped during the dump",
     text: "The table no longer exists, or another table now has its name. The rows already delivered were \
            correct when they were read. The change stream reports the drop.",
-    next: "start a new dump if a new table has that name",
+    next: "start a new dump if a new table has that name, or if the table is a partition",
 };
 
 pub const RANGE_FAILED: ErrorCode = ErrorCode {

@@ -8,15 +8,19 @@ use pgcapture_engine::{
         Command, Dump, DumpCommand, DumpTable, FinishedRange, NewLayout, State, TableFailure,
     },
     codes,
-    dump::{DumpId, Extent, PageRange, schedule::Effect},
+    dump::{
+        DumpId, Extent, PageRange,
+        matching::{ByName, BySiblings},
+        schedule::Effect,
+    },
 };
 
 use crate::{
     clock,
     dump::{
-        DumpError, RangeRetryPolicy, ReadTarget, ResolvedTable,
+        DumpError, RangeRetryPolicy, ReadTarget, ResolvedTable, ResolvedTables,
         hub::Hub,
-        spread,
+        spread::{self, Spread},
         targets::{self, TargetError},
     },
 };
@@ -74,60 +78,55 @@ async fn resolve_table_again(
             },
         )?;
     targets.retain(|target| pin.is_some() || !target.replica.is_logical());
-    let (mut found, spread) =
+    let (found, spread) =
         spread::resolve_tables(hub, targets.clone(), &[name.to_string()], false).await?;
-    let same = found.tables.iter().position(|found| match pin {
-        Some(_) => found.heap.name == *name,
-        None => found.heap.oid == table.heap.oid,
-    });
-    let same = same.map(|index| {
-        (
-            found.tables.swap_remove(index),
-            spread.first().map(str::to_owned),
-        )
-    });
-    let has_oid = |it: &ResolvedTable| it.heap.oid == table.heap.oid;
-    if same
-        .as_ref()
-        .is_some_and(|(it, _)| has_oid(it) || table.heap.label == *name)
+    let namesake = match found.lookup(spread.first()).by_name(table) {
+        ByName::Found(index) => return Ok(chosen(&found, &spread, index)),
+        ByName::Unclear { namesake } => namesake.and_then(|index| chosen(&found, &spread, index)),
+        ByName::Gone => {
+            let replaced = || {
+                dropped(format!(
+                    "table {name} no longer exists; a different table now has its name"
+                ))
+            };
+            return Err(found.problems.into_iter().next().unwrap_or_else(replaced));
+        }
+    };
+    let label = [table.heap.label.to_string()];
+    let (siblings, spread) = spread::resolve_tables(hub, targets, &label, false).await?;
+    match siblings
+        .lookup(spread.first())
+        .by_siblings(table, &dump.tables)
     {
-        return Ok(same);
+        BySiblings::Renamed(index) => Ok(chosen(&siblings, &spread, index)),
+        BySiblings::Unplanned(other) => Err(dropped(format!(
+            "cannot identify partition {name} again; its rows may now be in {other}, which is not in the dump"
+        ))),
+        BySiblings::Covered => siblings
+            .problems
+            .into_iter()
+            .next()
+            .map_or(Ok(namesake), Err),
     }
-    if table.heap.label != *name {
-        let label = [table.heap.label.to_string()];
-        let (siblings, spread) = spread::resolve_tables(hub, targets, &label, false).await?;
-        // Only the OID identifies a renamed partition, and it differs between logical replicas.
-        let replica = spread.first().map(str::to_owned);
-        let is_comparable = pin.is_none_or(|it| replica.as_ref() == Some(&it.replica));
-        if let Some(renamed) = siblings
-            .tables
-            .iter()
-            .find(|it| is_comparable && has_oid(it))
-        {
-            return Ok(Some((renamed.clone(), replica)));
-        }
-        // A partition that the plan lacks may have taken over the rows.
-        let is_planned = |sibling: &ResolvedTable| {
-            dump.tables.iter().any(|it| match pin {
-                Some(_) => it.heap.name == sibling.heap.name,
-                None => it.heap.oid == sibling.heap.oid,
-            })
-        };
-        if siblings.problems.is_empty()
-            && siblings
-                .tables
-                .iter()
-                .all(|it| it.layout.pages_end == 0 || is_planned(it))
-        {
-            return Ok(same);
-        }
-    }
-    let problem = found.problems.into_iter().next();
-    Err(problem.unwrap_or_else(|| DumpError {
+}
+
+fn chosen(
+    found: &ResolvedTables,
+    spread: &Spread,
+    index: usize,
+) -> Option<(ResolvedTable, Option<String>)> {
+    Some((
+        found.tables.get(index)?.clone(),
+        spread.first().map(str::to_owned),
+    ))
+}
+
+fn dropped(message: String) -> DumpError {
+    DumpError {
         error_code: &codes::dump::DROPPED,
-        message: format!("table {name} no longer exists; a different table now has its name"),
+        message,
         retry_policy: RangeRetryPolicy::Fail,
-    }))
+    }
 }
 
 fn replan(

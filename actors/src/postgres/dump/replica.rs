@@ -69,7 +69,10 @@ struct Shared {
 impl Replica {
     /// Creates a dump source without connecting.
     #[must_use]
-    pub fn new(options: ReplicaOptions) -> Self {
+    pub fn new(mut options: ReplicaOptions) -> Self {
+        if options.kind == ReplicaKind::Source {
+            options.config = options.config.skipping_standbys();
+        }
         let pool = Pool::new(options.connections_max);
         let control = tokio::sync::Mutex::new(None);
         Self {

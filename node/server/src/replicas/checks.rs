@@ -93,6 +93,10 @@ async fn probe(
     source_config: &Config,
     source: &Source,
 ) -> Option<u64> {
+    let config = &match definition.kind {
+        ReplicaKind::Source => config.clone().skipping_standbys(),
+        ReplicaKind::Standby | ReplicaKind::Logical => config.clone(),
+    };
     let mut connection = connect(plan, config).await?;
     let looked = async {
         let replica = server_info(&mut connection).await?;
