@@ -29,6 +29,7 @@ pub mod former_sessions;
 mod former_source;
 mod guard;
 pub mod history;
+pub mod lock_waits;
 pub(crate) mod old_rows;
 mod parameter;
 pub mod publication_switch;

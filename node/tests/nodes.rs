@@ -44,6 +44,7 @@ mod one_node {
     mod bad_dumps;
     mod bad_sources;
     mod checker;
+    mod concurrent_setup;
     mod consumers;
     mod ddl;
     mod disk;

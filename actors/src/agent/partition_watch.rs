@@ -5,11 +5,12 @@
 //! ([`pgcapture_engine::decode::cache_guard`]). Only rows written by the attaching transaction itself can
 //! then be missing.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use pgcapture_engine::{
     codes::source::STALE_CACHE,
     decode::partition_watch::{Change, Entries, Entry, compare},
+    dump::TableName,
     lsn::Lsn,
     slot::reader_choice::ReaderMode,
 };
@@ -94,6 +95,31 @@ impl PartitionWatch {
         });
         Ok(())
     }
+}
+
+/// Returns the names of those new partitions that were attached and have rows, or that cannot be examined.
+pub(super) async fn attached_with_rows(
+    connection: &mut Connection,
+    partitions: &[(u32, TableName)],
+) -> Result<Vec<TableName>, PgError> {
+    if partitions.is_empty() {
+        return Ok(Vec::new());
+    }
+    let oids = Vec::from_iter(partitions.iter().map(|(oid, _)| *oid));
+    let attached = BTreeSet::from_iter(catalog::attached_partitions(connection, &oids).await?);
+    let (deadline, mut names) = (Instant::now() + PROBES_TIMEOUT, Vec::new());
+    for (oid, name) in partitions.iter().filter(|(oid, _)| attached.contains(oid)) {
+        let may_have_rows = Instant::now() >= deadline
+            || match catalog::has_had_rows(connection, *oid).await {
+                Err(PgError::Server(error)) => {
+                    debug!(partition = %name, %error, "the partition could not be examined");
+                    true
+                }
+                found => found?,
+            };
+        names.extend(may_have_rows.then(|| name.clone()));
+    }
+    Ok(names)
 }
 
 fn wal_reader(status: &AgentStatus) -> Option<u64> {

@@ -29,6 +29,7 @@ use tracing::{debug, info};
 use super::{
     ddl_maintenance,
     host::CaptureSpec,
+    partition_watch::attached_with_rows,
     parts::PipelineParts,
     probes::ServerProbe,
     status::{Diagnostic, TableLeftOut, TableList, raise_warning},
@@ -230,9 +231,10 @@ impl TablePoller {
             is_ours: wanted.owns_publication,
         });
         let mut stale = outcome.relabelled.clone();
-        // Event triggers report a table in the statement that publishes it.
+        // Event triggers report a table in the statement that publishes or attaches it.
         if ddl.captured_by() != DdlRecorder::Triggers {
             stale.extend_from_slice(&outcome.joined);
+            stale.extend(attached_with_rows(connection, &outcome.new_partitions).await?);
         }
         if !stale.is_empty() {
             self.report_stale(connection, &stale).await?;

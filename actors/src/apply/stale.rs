@@ -248,8 +248,31 @@ impl Writer<'_> {
             if !self.memberships.insert(membership) {
                 return Ok(());
             }
+            self.mark_ancestor_stale(&stale.name).await?;
         }
         self.mark_stale(&stale.name).await
+    }
+
+    /// Marks the published ancestor of a partition that the replica lacks. The copy then halts and names the partition.
+    async fn mark_ancestor_stale(&mut self, partition: &TableName) -> Result<(), Abort> {
+        self.flush_and_wait().await?;
+        let described = self
+            .session
+            .describe(&partition.schema, &partition.table)
+            .await?;
+        let Some(upstream) = self
+            .options
+            .upstream
+            .as_ref()
+            .filter(|_| described.is_none())
+        else {
+            return Ok(());
+        };
+        let mut source = upstream.connect().await?;
+        match published_ancestor(&mut source, &upstream.publication(), partition).await? {
+            Some(ancestor) => self.mark_stale(&ancestor).await,
+            None => Ok(()),
+        }
     }
 
     /// Checks whether an operator has requested that a table be copied again. No transaction may be

@@ -22,6 +22,7 @@ mod tables;
 mod types;
 mod waits;
 
+pub(super) use self::partitions::with_partitions;
 pub(in crate::postgres) use self::{
     new_slot::enable_failover,
     schemas::SCHEMAS,
@@ -37,7 +38,7 @@ pub(in crate::postgres) use self::{
 pub use self::{
     new_slot::{create_plugin_slot, create_slot},
     owner::{DatabaseIdentity, database_identity, mark_slot_sql, may_share_source, slot_history},
-    partitions::{cached_entries, has_had_rows, has_rows_around},
+    partitions::{attached_partitions, cached_entries, has_had_rows, has_rows_around},
     plan::{DEFAULT_TABLE_PATTERN, SourcePlan, SourceRequest, TablePlan, plan_source, plan_tables},
     preflight::{PreflightRequest, preflight},
     probe::{DatabaseState, SourceProbe, database_state, probe_source},

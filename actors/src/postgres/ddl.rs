@@ -46,6 +46,9 @@ pub(super) const ROLES_VERSION: &str = include_str!("ddl/roles_version.sql");
 /// The body of a `DO` block, run before replayed statements and at the end of the initial copy.
 pub(super) const NOT_NULL_NAMES: &str = include_str!("ddl/not_null_names.sql");
 
+/// The block with which each script below locks our tables.
+const LOCK_TABLES: &str = include_str!("ddl/lock.sql");
+
 /// The script that installs DDL capture, or upgrades an older version, in one transaction.
 pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
     let parts = [
@@ -66,6 +69,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
     ];
     parts
         .join("\n")
+        .replace("/* lock.sql */", LOCK_TABLES.trim_end())
         .replace("/* facts.sql */", FACTS.trim_end())
         .replace("/* schemas.sql */", SCHEMAS.trim_end())
         .replace("/* defaults.sql */", DEFAULTS.trim_end())
@@ -81,8 +85,11 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 /// comment.
 const VERSION: u32 = 19;
 
-/// The script that removes DDL capture, in one transaction.
-pub const REMOVE: &str = include_str!("ddl/remove.sql");
+/// The scripts that remove DDL capture. Each must run in its own transaction.
+pub static REMOVE: LazyLock<[String; 2]> = LazyLock::new(|| {
+    [include_str!("ddl/stop.sql"), include_str!("ddl/remove.sql")]
+        .map(|script| script.replace("/* lock.sql */", LOCK_TABLES.trim_end()))
+});
 
 /// Creates the Go implementation's extension, which records DDL instead of the event triggers.
 pub const CREATE_EXTENSION: &str = "CREATE EXTENSION IF NOT EXISTS pgcapture";
@@ -133,6 +140,8 @@ pub struct DdlCapture {
     pub is_shared: bool,
     /// Whether DDL capture was installed together with a source.
     pub is_installed_with_source: bool,
+    /// Whether the functions of the event triggers exist. An interrupted removal leaves them without the triggers.
+    pub has_functions: bool,
     /// Whether the event triggers are from an earlier release.
     pub is_outdated: bool,
 }
@@ -158,7 +167,7 @@ impl DdlCapture {
     /// source, and no other publication uses it.
     #[must_use]
     pub fn is_removed_with_source(self) -> bool {
-        self.recorder == DdlRecorder::Triggers && self.is_installed_with_source && !self.is_shared
+        self.has_functions && self.is_installed_with_source && !self.is_shared
     }
 }
 
@@ -201,6 +210,7 @@ pub async fn ddl_capture(
         is_published: row.get("is_published")?,
         is_shared: row.get("is_shared")?,
         is_installed_with_source: row.get("is_installed_with_source")?,
+        has_functions: recorder != DdlRecorder::Extension && is_outdated.is_some(),
         is_outdated: recorder == DdlRecorder::Triggers && is_outdated == Some(true),
     })
 }
@@ -495,7 +505,7 @@ pub fn report_stale_sql(tables: &[TableName], publication: &str) -> String {
 }
 
 /// Returns a token for a table's current membership in a publication. The token changes if the
-/// table is removed and added again, or the publication's options change. Returns `None` if pgcapture's event triggers capture its DDL,
+/// table is removed and added again, or detached and attached again, or the publication's options change. Returns `None` if pgcapture's event triggers capture its DDL,
 /// or if the table is not a member.
 pub async fn unwatched_membership(
     connection: &mut Connection,
@@ -505,7 +515,9 @@ pub async fn unwatched_membership(
     if ddl_capture(connection, publication).await?.captured_by() == DdlRecorder::Triggers {
         return Ok(None);
     }
-    let sql = "SELECT c.oid || ' ' || string_agg(concat_ws('/', r.oid, r.xmin, p.xmin), ' ' ORDER BY r.oid) FROM pg_class c \
+    let sql = "SELECT c.oid || ' ' || string_agg(concat_ws('/', r.oid, r.xmin, p.xmin), ' ' ORDER BY r.oid) \
+         || ARRAY(SELECT xmin::text FROM pg_inherits WHERE inhrelid IN (SELECT pg_partition_ancestors(c.oid)) ORDER BY inhrelid)::text \
+         FROM pg_class c \
          JOIN pg_namespace n ON n.oid = relnamespace \
          JOIN pg_publication_rel r ON prrelid = ANY (c.oid || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(c.oid))) \
          JOIN pg_publication p ON p.oid = prpubid \

@@ -182,6 +182,21 @@ impl PgError {
     pub fn is_insufficient_privilege(&self) -> bool {
         self.has_sqlstate("42501")
     }
+
+    /// Returns whether the statement has ended at a lock timeout or in a deadlock.
+    #[must_use]
+    pub fn is_lock_conflict(&self) -> bool {
+        self.has_sqlstate("55P03") || self.has_sqlstate("40P01")
+    }
+
+    /// Returns whether another transaction has changed the same catalog row first. `GRANT` and the statements
+    /// on functions take no lock that prevents this. The message is an internal one, and is never translated.
+    #[must_use]
+    pub fn is_catalog_conflict(&self) -> bool {
+        self.server_error().is_some_and(|error| {
+            error.sqlstate == "XX000" && error.message.starts_with("tuple concurrently")
+        })
+    }
 }
 
 /// The beginnings of the server routines that fail when logical decoding sees an inconsistent catalog.

@@ -24,6 +24,7 @@ mod inspect;
 mod login;
 mod logs;
 mod moving;
+mod objects;
 mod operations;
 mod options;
 mod reach;

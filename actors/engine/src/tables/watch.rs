@@ -38,6 +38,8 @@ pub struct TableWatch {
     joined: BTreeSet<TableName>,
     /// [`Outcome::relabelled`], likewise.
     relabelled: BTreeSet<TableName>,
+    /// [`Outcome::new_partitions`], likewise.
+    new_partitions: BTreeSet<u32>,
 }
 
 #[derive(Clone, Debug)]
@@ -58,6 +60,10 @@ struct PreviousPoll {
     /// The value of `publish_via_partition_root` at the first poll.
     first_via_root: bool,
     via_root: bool,
+    /// The highest published ancestor of each partition that has one.
+    published_ancestors: BTreeMap<u32, u32>,
+    /// Partitioned tables that were not in the publication. If one joins it, the report covers its partitions.
+    unpublished_parents: BTreeSet<u32>,
 }
 
 /// The state of a publication and of its database's tables at one poll.
@@ -87,6 +93,9 @@ pub struct Outcome {
     pub joined: Vec<TableName>,
     /// Partitioned tables or partitions whose earlier changes have another name, because `publish_via_partition_root` was changed.
     pub relabelled: Vec<TableName>,
+    /// The OIDs and names of the partitions that a published table has gained. The stream lacks the rows that a partition had
+    /// when it was attached.
+    pub new_partitions: Vec<(u32, TableName)>,
     /// Selected tables whose changes are not captured.
     pub missing: Vec<Missing>,
     /// Tables that the event triggers have removed from the publication for `SET UNLOGGED`.
@@ -148,6 +157,8 @@ impl TableWatch {
         let partial = Partial::of(found);
         self.note_widened(&partial, &captured);
         self.note_relabelled(found, &captured);
+        let published_ancestors = published_ancestors(found);
+        let new_partitions = self.note_new_partitions(found, &published_ancestors);
         let first_via_root = self.previous.as_ref().map(|known| known.first_via_root);
         let first_via_root = first_via_root.unwrap_or(found.publication.via_root);
         let intended = match self.previous.take() {
@@ -165,11 +176,14 @@ impl TableWatch {
             partial: partial.clone(),
             first_via_root,
             via_root: found.publication.via_root,
+            published_ancestors,
+            unpublished_parents: unpublished_parents(found),
         });
         Outcome {
             add,
             joined: self.joined.iter().cloned().collect(),
             relabelled: self.relabelled.iter().cloned().collect(),
+            new_partitions,
             missing,
             made_unlogged: made_unlogged(found),
             partial: if is_meant {
@@ -181,10 +195,36 @@ impl TableWatch {
         }
     }
 
-    /// Records that the stream has reported the latest [`Outcome::joined`] and [`Outcome::relabelled`].
+    /// Records that the stream has reported the latest [`Outcome::joined`], [`Outcome::relabelled`] and
+    /// [`Outcome::new_partitions`].
     pub fn mark_reported(&mut self) {
         self.joined.clear();
         self.relabelled.clear();
+        self.new_partitions.clear();
+    }
+
+    fn note_new_partitions(
+        &mut self,
+        found: &PublicationSnapshot<'_>,
+        ancestors: &BTreeMap<u32, u32>,
+    ) -> Vec<(u32, TableName)> {
+        let Some(before) = &self.previous else {
+            return Vec::new();
+        };
+        for (partition, ancestor) in ancestors {
+            let was_published = before.captured.contains_key(partition)
+                || before.published_ancestors.contains_key(partition);
+            let keeps_name = was_published && !found.publication.via_root;
+            let is_moved = before.published_ancestors.get(partition) != Some(ancestor);
+            if is_moved && !keeps_name && !before.unpublished_parents.contains(ancestor) {
+                self.new_partitions.insert(*partition);
+            }
+        }
+        let tables = found
+            .tables
+            .iter()
+            .filter(|it| self.new_partitions.contains(&it.oid));
+        tables.map(|it| (it.oid, it.name.clone())).collect()
     }
 
     fn note_relabelled(
@@ -298,6 +338,37 @@ impl TableWatch {
             .cloned()
             .collect()
     }
+}
+
+fn published_ancestors(found: &PublicationSnapshot<'_>) -> BTreeMap<u32, u32> {
+    let tables: BTreeMap<_, _> = found.tables.iter().map(|it| (it.oid, it)).collect();
+    let parent = |table: &Table| tables.get(&table.parent?).copied();
+    let leaves = found
+        .tables
+        .iter()
+        .filter(|it| it.kind == TableKind::Ordinary && it.is_logged);
+    let pairs = leaves.filter_map(|leaf| {
+        let ancestors = successors(parent(leaf), |it| parent(it));
+        Some((
+            leaf.oid,
+            ancestors
+                .filter(|it| found.publication.holds(it))
+                .last()?
+                .oid,
+        ))
+    });
+    pairs.collect()
+}
+
+fn unpublished_parents(found: &PublicationSnapshot<'_>) -> BTreeSet<u32> {
+    let parents = found
+        .tables
+        .iter()
+        .filter(|it| it.kind == TableKind::Partitioned);
+    parents
+        .filter(|it| !found.publication.holds(it))
+        .map(|it| it.oid)
+        .collect()
 }
 
 fn made_unlogged(found: &PublicationSnapshot<'_>) -> BTreeSet<TableName> {

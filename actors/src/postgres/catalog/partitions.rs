@@ -1,7 +1,7 @@
 //! Reads the catalog entries that pgoutput caches but fails to invalidate, for
-//! [`pgcapture_engine::decode::partition_watch`].
+//! [`pgcapture_engine::decode::partition_watch`], and finds the partitions that were attached with rows.
 //!
-//! These are simple queries, because each is sent together with its `SET LOCAL`.
+//! A query with a timeout is a simple query, because it is sent together with its `SET LOCAL`.
 
 use pgcapture_engine::{
     decode::{
@@ -46,9 +46,19 @@ const SCHEMAS: &str = "\
       GROUP BY 1\
     ) tables ON relnamespace = n.oid";
 
-/// Selects partitions, with one `links` row for each level above a partition. `ATTACH PARTITION`
-/// rewrites the catalog rows of all columns. A table that still has a column row from its creating
-/// command was therefore created as a partition.
+/// Selects one row for each level above a partition. `ATTACH PARTITION` rewrites the catalog rows of all
+/// columns. A table that still has a column row from its creating command was therefore created as a partition.
+const LINKS: &str = "\
+    WITH RECURSIVE links AS (\
+      SELECT inhrelid AS leaf, inhrelid AS child, inhparent AS parent, h.xmin AS link_xmin, h.cmin AS link_cmin \
+      FROM pg_inherits h JOIN pg_class c ON c.oid = inhrelid WHERE relispartition AND relkind = 'r' \
+      UNION ALL SELECT leaf, inhrelid, inhparent, h.xmin, h.cmin FROM links JOIN pg_inherits h ON inhrelid = parent) \
+    SELECT links.*, created.xmin AS created_xmin, age(link_xmin) <= age(created.xmin) AND NOT EXISTS (\
+      SELECT FROM pg_attribute s JOIN pg_attribute a ON a.attrelid = child AND a.attnum > 0 \
+      WHERE s.attrelid = child AND s.attnum = -1 AND a.xmin = s.xmin AND a.cmin = s.cmin) AS is_attach \
+    FROM links JOIN pg_attribute created ON attrelid = leaf AND attnum = -1";
+
+/// Selects partitions. `links` is [`LINKS`].
 const PARTITIONS: &str = "\
     SELECT 'partition', leaf, (SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class WHERE oid = leaf), \
       string_agg(parent::text, ' ' ORDER BY parent), string_agg(link_xmin::text, ' ' ORDER BY parent), \
@@ -56,16 +66,7 @@ const PARTITIONS: &str = "\
       bool_or(is_attach AND age(link_xmin) BETWEEN 0 AND slot_age), bool_or(is_attach), \
       min(link_xmin::text) FILTER (WHERE is_attach AND link_xmin = created_xmin), \
       min(link_cmin::text::int8) FILTER (WHERE is_attach AND link_xmin = created_xmin)::text \
-    FROM source, (\
-      WITH RECURSIVE links AS (\
-        SELECT inhrelid AS leaf, inhrelid AS child, inhparent AS parent, h.xmin AS link_xmin, h.cmin AS link_cmin \
-        FROM pg_inherits h JOIN pg_class c ON c.oid = inhrelid WHERE relispartition AND relkind = 'r' \
-        UNION ALL SELECT leaf, inhrelid, inhparent, h.xmin, h.cmin FROM links JOIN pg_inherits h ON inhrelid = parent) \
-      SELECT links.*, created.xmin AS created_xmin, age(link_xmin) <= age(created.xmin) AND NOT EXISTS (\
-        SELECT FROM pg_attribute s JOIN pg_attribute a ON a.attrelid = child AND a.attnum > 0 \
-        WHERE s.attrelid = child AND s.attnum = -1 AND a.xmin = s.xmin AND a.cmin = s.cmin) AS is_attach \
-      FROM links JOIN pg_attribute created ON attrelid = leaf AND attnum = -1\
-    ) links GROUP BY leaf";
+    FROM source, links GROUP BY leaf";
 
 /// Returns the catalog entries, and an LSN that is after every change they reflect.
 pub async fn cached_entries(
@@ -83,7 +84,7 @@ pub async fn cached_entries(
         "WITH source AS (SELECT p.oid AS publication, puballtables, pubviaroot, age(catalog_xmin) AS slot_age \
            FROM pg_publication p, {} WHERE pubname = {} AND plugin = 'pgoutput'), \
          members AS (SELECT prrelid FROM pg_publication_rel WHERE prpubid IN ({})), \
-         member_schemas AS ({member_schemas}) {queries}; \
+         member_schemas AS ({member_schemas}), links AS ({LINKS}) {queries}; \
          SELECT pg_current_wal_flush_lsn()",
         current_slot(slot),
         quote_literal(publication),
@@ -114,6 +115,25 @@ fn entry(row: &Row) -> Result<((Kind, u32), Entry), PgError> {
         attached_by_creator: attach_xid.zip(attach_command),
     };
     Ok(((kind, row.get("oid")?), entry))
+}
+
+/// Returns a query for the OIDs that `tables` selects, and those of their partitions. Unlike `pg_partition_tree`, it takes no
+/// lock, and so cannot deadlock with a migration.
+pub(in crate::postgres) fn with_partitions(tables: &str) -> String {
+    format!(
+        "WITH RECURSIVE tree (id) AS (({tables}) UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = id \
+         JOIN pg_class child ON child.oid = inhrelid WHERE child.relispartition AND NOT inhdetachpending) TABLE tree"
+    )
+}
+
+/// Returns those of `partitions` that were attached at some level, instead of being created as partitions.
+pub async fn attached_partitions(
+    connection: &mut Connection,
+    partitions: &[u32],
+) -> Result<Vec<u32>, PgError> {
+    let sql =
+        format!("SELECT DISTINCT leaf FROM ({LINKS}) links WHERE is_attach AND leaf = ANY ($1)");
+    connection.query_column(&sql, &[&partitions]).await
 }
 
 /// Returns whether a table exists and has had rows.

@@ -141,10 +141,11 @@ pub async fn try_plugin(
 /// Returns a `FROM` fragment for a publication's tables and their partitions, aliased as `c`. It
 /// ends in a `WHERE` condition that callers can extend. `publication` is an SQL expression.
 fn published(publication: &str) -> String {
+    let tables = super::with_partitions(&format!(
+        "SELECT relid FROM pg_get_publication_tables({publication})"
+    ));
     format!(
-        "pg_class c WHERE c.oid IN (SELECT coalesce(t.relid::oid, p.relid) FROM pg_get_publication_tables({publication}) p \
-         LEFT JOIN LATERAL pg_partition_tree(p.relid) t ON true) \
-         AND c.relpersistence = 'p' AND c.relnamespace <> 'pglogical'::regnamespace"
+        "pg_class c WHERE c.oid IN ({tables}) AND c.relpersistence = 'p' AND c.relnamespace <> 'pglogical'::regnamespace"
     )
 }
 

@@ -31,6 +31,8 @@ BEGIN
 END
 $do$;
 
+/* lock.sql */
+
 DO $do$
 DECLARE
     found_name text;

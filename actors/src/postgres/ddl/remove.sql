@@ -1,11 +1,31 @@
--- Takes away what install.sql has made, in one transaction. The schema stays when something else is in it.
+-- Drops the tables and functions of DDL capture
+--
+-- The event triggers must have been dropped. The schema stays if it has other objects.
+
+SET LOCAL search_path = pg_catalog, pg_temp;
+
+-- An open transaction may still run the dropped triggers. Wait for those transactions, but for 2 seconds at most.
+DO $do$
+DECLARE
+    deadline constant timestamptz := clock_timestamp() + '2 s';
+    earlier constant text[] := ARRAY(
+        SELECT virtualxid FROM pg_locks JOIN pg_stat_activity USING (pid)
+        WHERE locktype = 'virtualxid' AND granted AND datname = current_database() AND pid <> pg_backend_pid()
+        AND usesysid IS NOT NULL AND application_name !~ '^pgcapture');
+BEGIN
+    WHILE clock_timestamp() < deadline AND EXISTS (SELECT FROM pg_locks WHERE virtualxid = ANY (earlier)) LOOP
+        PERFORM pg_sleep(0.02);
+    END LOOP;
+END
+$do$;
+
+/* lock.sql */
 
 DO $do$
 DECLARE
     ours oid[];
     made text;
 BEGIN
-    PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
     IF to_regproc('pgcapture.move_tables') IS NOT NULL THEN
         PERFORM pgcapture.move_tables(oid, '2 s'::interval) FROM pg_publication
         WHERE oid IN (SELECT publication FROM pgcapture.ddl_patterns);
@@ -42,9 +62,6 @@ BEGIN
             'with_ancestors', 'with_standard_strings',
             'without_temporary', 'without_temporary_like', 'without_unicode_escapes', 'write_notice',
             'write_row'));
-    FOR made IN SELECT evtname FROM pg_event_trigger WHERE evtfoid = ANY (ours) LOOP
-        EXECUTE format('DROP EVENT TRIGGER %I', made);
-    END LOOP;
     -- Tables without a key get their replica identity back, unless a publication still needs it.
     IF to_regclass('pgcapture.ddl_state') IS NOT NULL THEN
         FOR made IN SELECT format('ALTER TABLE ONLY %s REPLICA IDENTITY %s', relation,

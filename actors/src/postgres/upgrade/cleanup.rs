@@ -15,7 +15,7 @@ use crate::postgres::{
         position::{self, PositionError},
         readers::REPLICA_TABLES,
     },
-    ddl::{self, DdlRecorder},
+    ddl,
 };
 
 /// How long to wait for a stopped applier's session to end.
@@ -99,7 +99,7 @@ impl Database {
     /// publishes their rows. Returns false if they remain because they belong to another role.
     pub async fn remove_ddl_capture(&mut self, publication: &str) -> Result<bool, PgError> {
         let found = ddl::ddl_capture(&mut self.connection, publication).await?;
-        if found.recorder != DdlRecorder::Triggers || found.is_shared {
+        if !found.has_functions || found.is_shared {
             return Ok(true);
         }
         let of_another_role = "SELECT FROM pg_proc JOIN pg_namespace n ON n.oid = pronamespace \
@@ -107,8 +107,10 @@ impl Database {
         if self.exists(of_another_role, &[]).await? {
             return Ok(false);
         }
-        self.run_ddl(&format!("{LOCK_TIMEOUT_SQL}; {}", ddl::REMOVE))
-            .await?;
+        for script in &*ddl::REMOVE {
+            self.run_ddl(&format!("{LOCK_TIMEOUT_SQL}; {script}"))
+                .await?;
+        }
         Ok(true)
     }
 }

@@ -29,8 +29,10 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Definition, SourceError, SourcePlan, Sources,
-    setup::{self, CreatedObjects},
+    DdlMode, Definition, SourceError, SourcePlan, Sources,
+    objects::{self, CreatedObjects},
+    setup,
+    setup_lock::{DDL_WAIT_MAX, lock_ddl_capture},
 };
 
 /// Delay before looking for blocking transactions. Unblocked slot creation takes only milliseconds.
@@ -115,6 +117,11 @@ impl Sources {
         }
         self.check_login(&definition).await?;
         let config = definition.connection()?;
+        let mut ddl_lock = None;
+        if definition.ddl != DdlMode::Off {
+            let session = ddl_lock.insert(Connection::connect(&config, Replication::Off).await?);
+            lock_ddl_capture(session, DDL_WAIT_MAX).await?;
+        }
         let NewSource {
             plan,
             owns_publication,
@@ -125,7 +132,8 @@ impl Sources {
         if let Some(password) = definition.inline.take() {
             requested.password = Some(self.store_secret(&requested.name, &password)?);
         }
-        self.run_setup(&definition, &config, &plan, cancel).await?;
+        self.run_setup(&definition, &config, &plan, ddl_lock, cancel)
+            .await?;
         let record = definition.into_record(clock::now(), owns_publication);
         let source = record.source.clone();
         if let Err(error) = self.consensus.propose(Command::add(record)).await {
@@ -359,6 +367,7 @@ impl Sources {
         definition: &Definition,
         config: &postgres::Config,
         plan: &SourcePlan,
+        ddl_lock: Option<Connection>,
         cancel: &CancellationToken,
     ) -> Result<(), SourceError> {
         let stop = self.cancel_setups.child_token();
@@ -369,7 +378,7 @@ impl Sources {
             std::future::pending::<Infallible>().await
         };
         let made = tokio::select! {
-            made = setup::create(definition, config, plan, &stop) => made,
+            made = objects::create(definition, config, plan, ddl_lock, &stop) => made,
             never = self.poll_blockers(name, &definition.slot, config) => match never {},
             never = given_up => match never {},
         };
@@ -419,9 +428,9 @@ async fn not_added(
             let made = CreatedObjects {
                 slot: plan.creates_slot.then_some(&source.slot),
                 publication: plan.creates_publication.then_some(&source.publication),
-                ddl_capture: plan.creates_ddl_capture,
+                ddl_capture: plan.creates_ddl_capture.then_some(&source.publication),
             };
-            setup::drop_created(config, &made).await;
+            objects::drop_created(config, &made).await;
             error.into()
         }
         ProposeError::Unavailable { .. } | ProposeError::Store { .. } => {

@@ -10,6 +10,7 @@ use pgcapture_actors::postgres::{
     Connection, PgError,
     catalog::{self, mark_slot_sql, pglogical::selection_of_slot, published_tables},
     ddl::{DdlRecorder, ddl_capture, report_stale_sql, set_patterns_sql, unrecorded},
+    lock_waits::execute_yielding,
     publication_switch::wider_tables,
     quote_ident,
 };
@@ -301,7 +302,7 @@ pub(super) async fn prepare_switch(
     let plan = catalog::plan_tables(connection, &after.publication, &spec, true).await?;
     let statements = plan.map(|plan| plan.statements).unwrap_or_default();
     if !statements.is_empty() {
-        connection.batch_execute(&statements.join("; ")).await?;
+        execute_yielding(connection, &statements.join("; ")).await?;
         wait_until_read(connection, after).await?;
     }
     Ok(())

@@ -16,6 +16,7 @@ use pgcapture_actors::{
         Config, Connection, Replication, Secret,
         catalog::{self, mark_slot_sql, pglogical},
         ddl::unrecorded,
+        lock_waits::execute_yielding,
     },
 };
 use pgcapture_config::check::{Check, CheckSeverity};
@@ -429,7 +430,7 @@ impl Sources {
                 Connection::connect(&wanted.connection(&self.secrets)?, Replication::Off).await?;
             for sql in &plan.sql {
                 tracing::info!(source = wanted.source.name, sql, "changing a source");
-                connection.batch_execute(sql).await?;
+                execute_yielding(&mut connection, sql).await?;
             }
             let source = &wanted.source;
             let mirrored =

@@ -18,9 +18,14 @@ use pgcapture_actors::{
 };
 use pgcapture_engine::{cluster::Source, codes};
 
-use super::{SourceError, Sources, setup::first_line};
+use super::{
+    SourceError, Sources,
+    objects::first_line,
+    setup_lock::{DDL_WAIT_MAX, lock_ddl_capture},
+};
 
-const LOCK_NOT_AVAILABLE: &str = "55P03";
+const PARTLY_REMOVED: &str =
+    "DDL is no longer captured, but the tables and functions for that remain";
 
 impl Sources {
     /// Fails unless the DDL of an existing source is captured.
@@ -55,29 +60,44 @@ impl Sources {
         let source = self.get(name)?;
         let config = self.connection_of(&source)?;
         let mut connection = Connection::connect(&config, Replication::Off).await?;
+        if !dry_run {
+            lock_ddl_capture(&mut connection, DDL_WAIT_MAX).await?;
+        }
         let now = ddl_capture(&mut connection, &source.publication).await?;
-        let sql = if captured {
-            installing(now, &source.publication)
-        } else {
-            let mut sql = removing(now, &source)?;
-            let selection = selection_of_slot(&mut connection, &source.slot).await?;
-            if let Some(set) = selection.and_then(|it| it.set).filter(|_| !sql.is_empty()) {
-                sql.insert(0, release_ddl_sql(&set));
-            }
-            sql
+        let mut transactions = match captured {
+            true => vec![installing(now, &source.publication)],
+            false => removing(now, &source)?,
         };
+        transactions.retain(|statements| !statements.is_empty());
+        if let Some(first) = transactions.first_mut().filter(|_| !captured)
+            && let Some(set) = selection_of_slot(&mut connection, &source.slot)
+                .await?
+                .and_then(|it| it.set)
+        {
+            first.insert(0, release_ddl_sql(&set));
+        }
+        // The client prints the statements between BEGIN and COMMIT.
+        let sql = transactions.join(&"COMMIT; BEGIN".to_owned());
         if dry_run || sql.is_empty() {
             return Ok(sql);
         }
-        for statement in &sql {
-            tracing::info!(
-                source = name,
-                sql = first_line(statement),
-                "changing DDL capture"
-            );
+        let mut result = Ok(());
+        for (index, statements) in transactions.iter().enumerate() {
+            for statement in statements {
+                tracing::info!(
+                    source = name,
+                    sql = first_line(statement),
+                    "changing DDL capture"
+                );
+            }
+            match change_ddl_capture(&mut connection, &statements.join(";\n")).await {
+                Ok(()) => {}
+                Err(error) if index == 0 => {
+                    return Err(refused(&error, name, captured, "nothing was changed"));
+                }
+                Err(error) => result = Err(refused(&error, name, captured, PARTLY_REMOVED)),
+            }
         }
-        let run = change_ddl_capture(&mut connection, &sql.join(";\n")).await;
-        run.map_err(|error| refused(&error, name, captured))?;
         mirror(&mut connection, &source.slot, &source.publication).await?;
         // A replica's own poll misses a period that is short, or during which the replica is paused.
         let state = Arc::clone(&self.consensus.state().borrow());
@@ -87,7 +107,7 @@ impl Sources {
             }
             self.observe_ddl_capture(&follower.name, captured).await?;
         }
-        Ok(sql)
+        result.map(|()| sql)
     }
 
     /// Records for a logical replica whether its source's DDL is captured now.
@@ -117,19 +137,20 @@ fn installing(now: DdlCapture, publication: &str) -> Vec<String> {
     sql
 }
 
-fn removing(now: DdlCapture, source: &Source) -> Result<Vec<String>, SourceError> {
+/// Returns the statements of each transaction.
+fn removing(now: DdlCapture, source: &Source) -> Result<Vec<Vec<String>>, SourceError> {
     let conflict = |text: &str, next: String| SourceError::Checks {
         error_code: &codes::node::CONFLICT,
         text: text.to_owned(),
         next,
     };
     match now.recorder {
-        DdlRecorder::Disabled => Ok(Vec::new()),
+        DdlRecorder::Disabled if !now.has_functions => Ok(Vec::new()),
         DdlRecorder::Extension => Err(conflict(
             "the pgcapture extension records this database's DDL, and this command does not remove it",
             "if the extension is no longer needed, run: DROP EXTENSION pgcapture;".to_owned(),
         )),
-        DdlRecorder::Triggers if now.is_shared => Err(conflict(
+        DdlRecorder::Disabled | DdlRecorder::Triggers if now.is_shared => Err(conflict(
             "another publication in this database includes pgcapture.ddl_logs and may be in use",
             format!(
                 "remove the table from that publication first; or, to disable DDL capture for this source \
@@ -137,11 +158,13 @@ fn removing(now: DdlCapture, source: &Source) -> Result<Vec<String>, SourceError
                 quote_ident(&source.publication)
             ),
         )),
-        DdlRecorder::Triggers => Ok(vec![REMOVE.to_owned()]),
+        DdlRecorder::Disabled | DdlRecorder::Triggers => {
+            Ok(REMOVE.iter().map(|script| vec![script.clone()]).collect())
+        }
     }
 }
 
-fn refused(error: &PgError, name: &str, captured: bool) -> SourceError {
+fn refused(error: &PgError, name: &str, captured: bool, outcome: &str) -> SourceError {
     let print = if captured {
         format!("`pgcapture source ddl install {name} --print`")
     } else {
@@ -149,8 +172,8 @@ fn refused(error: &PgError, name: &str, captured: bool) -> SourceError {
     };
     SourceError::Checks {
         error_code: &codes::source::DDL_MISSING,
-        text: format!("nothing was changed: {}", with_causes(error)),
-        next: match error.has_sqlstate(LOCK_NOT_AVAILABLE) {
+        text: format!("{outcome}: {}", with_causes(error)),
+        next: match error.is_lock_conflict() {
             true => "run the command again when long transactions have ended, such as pg_dump or a replica's initial copy".to_owned(),
             false => format!("ask a database administrator to run the SQL that this command prints: {print}"),
         },

@@ -7,6 +7,7 @@
 use pgcapture_actors::postgres::{
     Config, Connection, PgError, Replication,
     catalog::{self, TablePlan, pglogical, plan_tables},
+    lock_waits::execute_yielding,
 };
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
@@ -15,7 +16,10 @@ use pgcapture_engine::{
     tables::coverage::TableSpec,
 };
 
-use super::{DdlMode, Definition, SourceError, SourcePlan, Sources, change::Difference, setup};
+use super::{
+    DdlMode, Definition, SourceError, SourcePlan, Sources, change::Difference,
+    objects::DUPLICATE_OBJECT, setup,
+};
 
 impl Sources {
     /// Returns the changes that adding an existing source again would make.
@@ -144,9 +148,9 @@ impl Sources {
         let mut connection = Connection::connect(&config, Replication::Off).await?;
         for statement in &plan.sql {
             tracing::info!(source = source.name, sql = statement, "adding tables");
-            match connection.batch_execute(statement).await {
+            match execute_yielding(&mut connection, statement).await {
                 // The running agent may have just added them.
-                Err(error) if error.has_sqlstate(setup::DUPLICATE_OBJECT) => {}
+                Err(error) if error.has_sqlstate(DUPLICATE_OBJECT) => {}
                 added => added?,
             }
         }

@@ -11,7 +11,6 @@ use pgcapture_actors::{
     postgres::{
         Config, Connection, PgError, Replication,
         catalog::{self, mark_slot_sql},
-        ddl::ddl_capture,
         ddl::unrecorded,
         quote_ident, quote_literal,
         wal::finish_replacement,
@@ -28,7 +27,7 @@ use tokio::time::timeout;
 
 use super::{
     SourceError, Sources,
-    setup::{self, CreatedObjects},
+    objects::{self, CreatedObjects},
 };
 
 /// Timeout for dropping the slot and the publication. After it, the database is considered
@@ -138,14 +137,13 @@ impl Sources {
                 ),
             });
         }
-        let ddl = ddl_capture(&mut connection, &source.publication).await?;
         drop(connection);
         let made = CreatedObjects {
             slot: Some(&source.slot),
             publication: source.owns_publication.then_some(&source.publication),
-            ddl_capture: ddl.is_removed_with_source(),
+            ddl_capture: Some(&source.publication),
         };
-        Ok(setup::drop_objects(&config, &made).await?)
+        Ok(objects::drop_objects(&config, &made).await?)
     }
 
     /// Finishes any interrupted replacement of the slot, and marks the slot as released in the

@@ -1,4 +1,4 @@
-//! Preflight checks and setup of a source database: creates or drops the publication and the slot.
+//! Checks a source database, and plans the statements that create its publication and slot.
 //!
 //! The checks also cover DDL capture, the plugin, synchronous standbys and the topic.
 //!
@@ -12,27 +12,24 @@ use pgcapture_actors::{
     postgres::{
         Config, Connection, PgError, Replication,
         catalog::{
-            self, PreflightRequest, SlotState, SourceRequest, Standbys, drop_slot, filtered_tables,
-            pglogical::{self, drop_set},
+            self, PreflightRequest, SlotState, SourceRequest, Standbys, filtered_tables, pglogical,
             plan_source, preflight, server_info, standbys, try_replication,
         },
         ddl::{
-            DdlCapture, DdlRecorder, REMOVE, change_ddl_capture, ddl_capture, dry_run_ddl_capture,
-            exposed_publication, install_with_source, publish_ddl, roles_losing_backups,
-            set_patterns_sql,
+            DdlCapture, DdlRecorder, ddl_capture, dry_run_ddl_capture, exposed_publication,
+            install_with_source, publish_ddl, roles_losing_backups, set_patterns_sql,
         },
     },
 };
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
     apply::upgrade::listed,
-    codes::{self, ErrorCode, gateway, source},
+    codes::{self, ErrorCode, source},
     decode::plugin::Plugin,
     log::{backend::PulsarTopic, topic_policy::TopicRisk},
     slot::fence::APPLICATION_PREFIX,
     tables::coverage::{OWN_SCHEMA, TableSpec},
 };
-use tokio_util::sync::CancellationToken;
 
 use super::{DdlMode, Definition, SourceError};
 
@@ -478,145 +475,4 @@ pub(super) fn fail_on_errors(plan: &SourcePlan) -> Result<(), SourceError> {
         text: texts.join("; "),
         next: first.next.clone(),
     })
-}
-
-/// Runs the plan. If a statement fails or `stop` interrupts it, drops the objects that earlier
-/// statements created.
-pub(super) async fn create(
-    definition: &Definition,
-    config: &Config,
-    plan: &SourcePlan,
-    stop: &CancellationToken,
-) -> Result<(), SourceError> {
-    let mut connection = Connection::connect(config, Replication::Off).await?;
-    // Make the session end if this process disconnects. Otherwise it could still create a slot that
-    // nothing reads.
-    connection.enable_disconnect_check().await?;
-    let mut made = CreatedObjects {
-        slot: None,
-        publication: plan.creates_publication.then_some(&definition.publication),
-        ddl_capture: plan.creates_ddl_capture,
-    };
-    for (number, statement) in (1..).zip(&plan.sql) {
-        tracing::info!(
-            source = definition.name,
-            sql = first_line(statement),
-            "setting up a source"
-        );
-        let run = async {
-            if !plan.creates_slot || number < plan.sql.len() {
-                return connection.batch_execute(statement).await;
-            }
-            let (slot, plugin) = (&definition.slot, definition.plugin.unwrap_or_default());
-            catalog::create_plugin_slot(config, &mut connection, slot, plugin)
-                .await
-                .map(drop)
-        };
-        let error = match stop.run_until_cancelled(run).await {
-            Some(Ok(())) => continue,
-            Some(Err(error)) if is_created_by_another(statement, &error) => {
-                return Err(error.into());
-            }
-            Some(Err(error)) => {
-                if let Err(error) = drop_set(&mut connection, &definition.slot).await {
-                    tracing::warn!(%error, "cannot clean up the replication set that a failed setup may have \
-                         created");
-                }
-                error.into()
-            }
-            None => {
-                made.slot = plan.creates_slot.then_some(&definition.slot);
-                end_session(config, connection.backend_pid()).await;
-                SourceError::Postgres {
-                    error_code: &gateway::DRAINING,
-                    text: format!(
-                        "the node is stopping, and this statement had not finished: {}",
-                        first_line(statement)
-                    ),
-                }
-            }
-        };
-        drop_created(config, &made).await;
-        return Err(error);
-    }
-    Ok(())
-}
-
-pub(super) const DUPLICATE_OBJECT: &str = "42710";
-const UNIQUE_VIOLATION: &str = "23505";
-/// PostgreSQL reports "tuple concurrently deleted" as an internal error.
-const CONCURRENT_CHANGE: &str = "XX000";
-
-/// Returns whether a concurrent setup has created the publication. Cleaning up would then drop the
-/// objects of that setup.
-fn is_created_by_another(statement: &str, error: &PgError) -> bool {
-    statement
-        .lines()
-        .any(|line| line.starts_with("CREATE PUBLICATION"))
-        && (error.has_sqlstate(DUPLICATE_OBJECT) || error.has_sqlstate(UNIQUE_VIOLATION))
-}
-
-/// Terminates a session during a statement. The object that it was creating then either exists
-/// completely or not at all.
-async fn end_session(config: &Config, backend_pid: i32) {
-    let ended = async {
-        let mut connection = Connection::connect(config, Replication::Off).await?;
-        connection.terminate_sessions(&[backend_pid]).await
-    };
-    if let Err(error) = ended.await {
-        tracing::warn!(%error, "cannot terminate a source setup session; it will end automatically soon");
-    }
-}
-
-/// The objects to drop.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct CreatedObjects<'a> {
-    pub(super) slot: Option<&'a String>,
-    pub(super) publication: Option<&'a String>,
-    /// The event triggers and the table for DDL capture.
-    pub(super) ddl_capture: bool,
-}
-
-/// Returns the first line, which identifies a multi-line statement.
-pub(super) fn first_line(statement: &str) -> &str {
-    statement.lines().next().unwrap_or_default()
-}
-
-/// Drops the slot and then the publication, so that the slot never exists without its publication.
-/// Missing objects are ignored.
-pub(super) async fn drop_objects(
-    config: &Config,
-    made: &CreatedObjects<'_>,
-) -> Result<(), PgError> {
-    let mut connection = Connection::connect(config, Replication::Off).await?;
-    if let Some(slot) = made.slot {
-        // This node's agent has stopped. Do not terminate another client that holds the slot.
-        drop_slot(&mut connection, slot, false).await?;
-        drop_set(&mut connection, slot).await?;
-    }
-    if let Some(publication) = made.publication {
-        let sql = catalog::drop_publication_sql(&mut connection, publication).await?;
-        match connection.batch_execute(&sql).await {
-            // The statement waited for an event trigger that removed a table from the locked publication.
-            Err(error) if error.has_sqlstate(CONCURRENT_CHANGE) => {
-                connection.batch_execute(&sql).await?;
-            }
-            dropped => dropped?,
-        }
-    }
-    if made.ddl_capture
-        && let Err(error) = change_ddl_capture(&mut connection, REMOVE).await
-    {
-        // Leftover DDL capture is harmless and must not block removing the source.
-        tracing::warn!(%error, "cannot remove DDL capture, so DDL is still recorded; an administrator can \
-             remove it");
-    }
-    Ok(())
-}
-
-/// Like [`drop_objects`], for cleanup after another error. A failure is only logged.
-pub(super) async fn drop_created(config: &Config, made: &CreatedObjects<'_>) {
-    if let Err(error) = drop_objects(config, made).await {
-        tracing::warn!(%error, "cannot drop the objects that a failed setup created");
-    }
 }

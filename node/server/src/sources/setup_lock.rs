@@ -1,11 +1,8 @@
-//! The advisory lock that lets only one node at a time set up a configured source.
-//!
-//! The nodes of a new cluster usually declare the same source and start together. Without the lock,
-//! each would plan to create the publication, and all but one setup would fail.
+//! The advisory locks that keep concurrent setups in one database apart.
 
 use std::time::Duration;
 
-use pgcapture_actors::postgres::{Config, Connection, Replication};
+use pgcapture_actors::postgres::{Config, Connection, PgError, Replication};
 use pgcapture_engine::codes;
 use tokio::time::{sleep, timeout};
 
@@ -15,7 +12,7 @@ use super::error::SourceError;
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// Interval between attempts to take the lock.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A statement that waited for the lock would hold a snapshot, and with it hold back vacuum.
 const TRY_LOCK: &str = "SELECT pg_try_advisory_lock(hashtext('pgcapture setup'), hashtext($1))";
@@ -24,7 +21,40 @@ const HOLDER: &str = "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND g
      AND classid = hashtext('pgcapture setup')::oid AND objid = hashtext($1)::oid \
      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
 
+/// The key of [`lock_ddl_capture`]. No slot can have this name.
+const DDL_CAPTURE: &str = "DDL capture";
+
+/// How long a command waits for [`lock_ddl_capture`]. It is below the default timeout of commands.
+pub(super) const DDL_WAIT_MAX: Duration = Duration::from_secs(20);
+
+async fn wait_for(connection: &mut Connection, key: &str) -> Result<(), PgError> {
+    while !connection.query_value::<bool>(TRY_LOCK, &[&key]).await? {
+        sleep(RETRY_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Waits until no other command is installing, publishing or removing the database's DDL capture, which all its sources
+/// share. The session holds the lock until it ends. A role that may not use advisory locks continues without it.
+pub(super) async fn lock_ddl_capture(
+    connection: &mut Connection,
+    limit: Duration,
+) -> Result<(), SourceError> {
+    match timeout(limit, wait_for(connection, DDL_CAPTURE)).await {
+        Ok(Err(error)) if error.is_insufficient_privilege() => Ok(()),
+        Ok(result) => Ok(result?),
+        Err(_elapsed) => Err(SourceError::Checks {
+            error_code: &codes::node::CONFLICT,
+            text: "another command is adding or removing a source or DDL capture in this database".to_owned(),
+            next: "run the command again when that one has ended; it may be waiting for a locked table".to_owned(),
+        }),
+    }
+}
+
 /// Waits until no other node is setting up `slot`. Returns the session that holds the lock.
+///
+/// The nodes of a new cluster usually declare the same source and start together. Without the lock,
+/// each would plan to create the publication, and all but one setup would fail.
 pub(super) async fn lock_setup(
     config: &Config,
     source: &str,
@@ -45,13 +75,7 @@ pub(super) async fn lock_setup(
         ?limit,
         "waiting for another node to set up the source; {holder} holds the setup lock"
     );
-    let wait = async {
-        while !connection.query_value::<bool>(TRY_LOCK, &[&slot]).await? {
-            sleep(RETRY_INTERVAL).await;
-        }
-        Ok::<_, SourceError>(())
-    };
-    let locked = timeout(limit, wait).await;
+    let locked = timeout(limit, wait_for(&mut connection, slot)).await;
     locked.map_err(|_elapsed| SourceError::Checks {
         error_code: &codes::node::CONFLICT,
         text: format!(

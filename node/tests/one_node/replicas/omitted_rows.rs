@@ -123,6 +123,29 @@ async fn a_running_replica_acts_on_the_nodes_reports_once_the_triggers_are_remov
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn without_triggers_a_replica_that_lacks_an_attached_partition_halts_and_then_copies_it()
+-> Result<()> {
+    let schema = "CREATE TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id); CREATE TABLE rest PARTITION OF p DEFAULT";
+    let pair = Pair::of(schema, "--ddl off").await?;
+    pair.follow("").await?;
+    // The node notices only what changes after its first poll.
+    pair.harness
+        .node
+        .until("source show shop", |it| {
+            it["captured_tables"].to_string().contains("public.p")
+        })
+        .await?;
+    let attach = "CREATE TABLE loaded (LIKE p); INSERT INTO loaded VALUES (4); ALTER TABLE p ATTACH PARTITION loaded FOR VALUES IN (4)";
+    pair.harness.server.sql(attach).await?;
+    pair.until("halted", "PGC-A14").await?;
+    pair.replica
+        .sql("CREATE TABLE loaded PARTITION OF p FOR VALUES IN (4)")
+        .await?;
+    pair.harness.node.run("replica resume r1").await?;
+    pair.replica.until("SELECT count(*) FROM loaded", "1").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn with_an_administrators_triggers_a_wider_publication_causes_a_new_copy() -> Result<()> {
     let pair = Pair::of(&format!("{T}; {U}"), "").await?;
     pair.follow("").await?;

@@ -2,7 +2,7 @@
 
 use pgcapture_harness::Result;
 
-use crate::support::sinks::{JSON, SinkFixture, events_in, until_settled};
+use crate::support::sinks::{ADD_DUMP_SOURCE, JSON, SinkFixture, events_in, until_settled};
 
 const KEY: &str = "a key of the hash masks";
 
@@ -271,4 +271,39 @@ async fn a_pending_rename_of_a_column_needs_a_successor_of_the_removed_mask() ->
     it.node.run(correct).await?;
     it.until_files("out/public/t", &["id", "mail"], "SELECT 1, NULL")
         .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_event_triggers_only_a_partition_that_is_attached_with_rows_is_reported()
+-> Result<()> {
+    let it = SinkFixture::without_dump_source("CREATE TABLE t (id bigint PRIMARY KEY)").await?;
+    let schema = "CREATE TABLE p (id bigint PRIMARY KEY) PARTITION BY LIST (id); CREATE TABLE p1 PARTITION OF p FOR VALUES IN (1); \
+         INSERT INTO p VALUES (1)";
+    it.server.sql(schema).await?;
+    let add = format!(
+        "source ddl remove shop\n{ADD_DUMP_SOURCE}\nsink add out --to $LAKE/out {JSON} --dump"
+    );
+    it.node.run(&add).await?;
+    until_settled(&it.node, "out").await?;
+    // The node notices only what changes after its first poll.
+    it.node
+        .until("source show shop", |it| {
+            it["captured_tables"].to_string().contains("public.p")
+        })
+        .await?;
+
+    let partitions = "CREATE TABLE created PARTITION OF p FOR VALUES IN (2); INSERT INTO p VALUES (2); \
+         CREATE TABLE empty (LIKE p); ALTER TABLE p ATTACH PARTITION empty FOR VALUES IN (3); \
+         CREATE TABLE loaded (LIKE p); INSERT INTO loaded VALUES (4); ALTER TABLE p ATTACH PARTITION loaded FOR VALUES IN (4)";
+    it.server.sql(partitions).await?;
+    it.until_files("out/public/p", &["id"], "SELECT id FROM p ORDER BY id")
+        .await?;
+    let tail = it
+        .node
+        .run("tail shop --from earliest --exit-at-end")
+        .await?;
+    let is_reported =
+        ["created", "empty", "loaded"].map(|it| tail.stderr.contains(&format!("public.{it}")));
+    assert_eq!(is_reported, [false, false, true], "{tail:?}");
+    Ok(())
 }

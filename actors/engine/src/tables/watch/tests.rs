@@ -305,3 +305,32 @@ fn each_change_of_publish_via_partition_root_lists_the_names_that_changes_now_ca
         assert!(fixture.poll().relabelled.is_empty());
     }
 }
+
+#[test]
+fn a_partition_is_new_until_it_is_reported_unless_its_rows_keep_their_name_or_its_table_joins() {
+    for (via_root, expected) in [(true, vec![2, 3, 60]), (false, vec![3, 60])] {
+        let mut it = Fixture::curated(&[(1, "root"), (2, "published")]);
+        it.publication.via_root = via_root;
+        for (oid, table) in [(3, "staged"), (4, "old"), (5, "late_root"), (6, "late")] {
+            it.make(oid, table);
+        }
+        for (parent, partition) in [(1, 4), (5, 6)] {
+            it.table(parent).kind = TableKind::Partitioned;
+            it.table(partition).parent = Some(parent);
+        }
+        let new_partitions = |it: &mut Fixture| {
+            Vec::from_iter(it.poll().new_partitions.into_iter().map(|(oid, _)| oid))
+        };
+        assert!(new_partitions(&mut it).is_empty());
+
+        it.make(60, "created");
+        for partition in [2, 3, 60] {
+            it.table(partition).parent = Some(1);
+        }
+        it.publication.members.insert(5);
+        assert_eq!(new_partitions(&mut it), expected);
+        assert_eq!(new_partitions(&mut it), expected);
+        it.watch.mark_reported();
+        assert!(new_partitions(&mut it).is_empty());
+    }
+}

@@ -1,0 +1,45 @@
+//! Runs statements that lock several of the application's tables, and gives way to a migration that could deadlock with them.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::{Connection, PgError};
+
+/// The victim of a deadlock is the session whose `deadlock_timeout` expires first, so a short wait rarely makes one.
+const SHORT_WAITS: &str = "SET lock_timeout = '100ms'";
+
+/// Autovacuum yields only to a wait that exceeds `deadlock_timeout`. This wait still ends before the deadlock check of a
+/// session that starts to wait after our own check.
+const LONG_WAITS: &str = "SELECT set_config('lock_timeout', (setting::int8 * 3 / 2)::text, false) \
+     FROM pg_settings WHERE name = 'deadlock_timeout'";
+
+/// Every Nth attempt has [`LONG_WAITS`].
+const LONG_ATTEMPT_INTERVAL: u32 = 20;
+
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const RETRY_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// Runs `sql` as one transaction. While a table is locked, it releases its own locks and tries again.
+///
+/// # Errors
+///
+/// SQLSTATE 55P03 if a table is still locked after 10 minutes.
+pub async fn execute_yielding(connection: &mut Connection, sql: &str) -> Result<(), PgError> {
+    let deadline = Instant::now() + RETRY_TIME_MAX;
+    let mut attempt = 0_u32;
+    let result = loop {
+        attempt += 1;
+        let is_long = attempt.is_multiple_of(LONG_ATTEMPT_INTERVAL);
+        connection
+            .batch_execute(if is_long { LONG_WAITS } else { SHORT_WAITS })
+            .await?;
+        match connection.batch_execute(sql).await {
+            Err(error) if error.is_lock_conflict() && Instant::now() < deadline => {
+                sleep(RETRY_DELAY).await;
+            }
+            result => break result,
+        }
+    };
+    result.and(connection.batch_execute("SET lock_timeout = 0").await)
+}

@@ -1,0 +1,175 @@
+//! Creates the planned objects of a source in its database, and drops them.
+
+use std::time::Duration;
+
+use pgcapture_actors::postgres::{
+    Config, Connection, PgError, Replication,
+    catalog::{self, drop_slot, pglogical::drop_set},
+    ddl::{REMOVE, change_ddl_capture, ddl_capture},
+    lock_waits::execute_yielding,
+};
+use pgcapture_engine::codes::gateway;
+use tokio_util::sync::CancellationToken;
+
+use super::{Definition, SourceError, SourcePlan, setup_lock::lock_ddl_capture};
+
+/// How long a removal waits for another command that changes DDL capture.
+const DDL_LOCK_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// Runs the plan. If a statement fails or `stop` interrupts it, drops the objects that earlier
+/// statements created. `ddl_lock` is the session of [`lock_ddl_capture`]. It ends before the slot is created, which can take hours.
+pub(super) async fn create(
+    definition: &Definition,
+    config: &Config,
+    plan: &SourcePlan,
+    mut ddl_lock: Option<Connection>,
+    stop: &CancellationToken,
+) -> Result<(), SourceError> {
+    let mut connection = Connection::connect(config, Replication::Off).await?;
+    // Make the session end if this process disconnects. Otherwise it could still create a slot that
+    // nothing reads.
+    connection.enable_disconnect_check().await?;
+    let mut made = CreatedObjects {
+        slot: None,
+        publication: plan.creates_publication.then_some(&definition.publication),
+        ddl_capture: plan.creates_ddl_capture.then_some(&definition.publication),
+    };
+    for (number, statement) in (1..).zip(&plan.sql) {
+        tracing::info!(
+            source = definition.name,
+            sql = first_line(statement),
+            "setting up a source"
+        );
+        let run = async {
+            if !plan.creates_slot || number < plan.sql.len() {
+                return execute_yielding(&mut connection, statement).await;
+            }
+            ddl_lock = None;
+            let (slot, plugin) = (&definition.slot, definition.plugin.unwrap_or_default());
+            catalog::create_plugin_slot(config, &mut connection, slot, plugin)
+                .await
+                .map(drop)
+        };
+        let error = match stop.run_until_cancelled(run).await {
+            Some(Ok(())) => continue,
+            Some(Err(error)) if is_created_by_another(statement, &error) => {
+                return Err(error.into());
+            }
+            Some(Err(error)) => {
+                if let Err(error) = drop_set(&mut connection, &definition.slot).await {
+                    tracing::warn!(%error, "cannot clean up the replication set that a failed setup may have \
+                         created");
+                }
+                error.into()
+            }
+            None => {
+                made.slot = plan.creates_slot.then_some(&definition.slot);
+                end_session(config, connection.backend_pid()).await;
+                SourceError::Postgres {
+                    error_code: &gateway::DRAINING,
+                    text: format!(
+                        "the node is stopping, and this statement had not finished: {}",
+                        first_line(statement)
+                    ),
+                }
+            }
+        };
+        drop(ddl_lock);
+        drop_created(config, &made).await;
+        return Err(error);
+    }
+    Ok(())
+}
+
+pub(super) const DUPLICATE_OBJECT: &str = "42710";
+const UNIQUE_VIOLATION: &str = "23505";
+
+/// Returns whether a concurrent setup has created the publication. Cleaning up would then drop the
+/// objects of that setup.
+fn is_created_by_another(statement: &str, error: &PgError) -> bool {
+    statement
+        .lines()
+        .any(|line| line.starts_with("CREATE PUBLICATION"))
+        && (error.has_sqlstate(DUPLICATE_OBJECT) || error.has_sqlstate(UNIQUE_VIOLATION))
+}
+
+/// Terminates a session during a statement. The object that it was creating then either exists
+/// completely or not at all.
+async fn end_session(config: &Config, backend_pid: i32) {
+    let ended = async {
+        let mut connection = Connection::connect(config, Replication::Off).await?;
+        connection.terminate_sessions(&[backend_pid]).await
+    };
+    if let Err(error) = ended.await {
+        tracing::warn!(%error, "cannot terminate a source setup session; it will end automatically soon");
+    }
+}
+
+/// The objects to drop.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct CreatedObjects<'a> {
+    pub(super) slot: Option<&'a String>,
+    pub(super) publication: Option<&'a String>,
+    /// The source's publication, if DDL capture should be removed unless another publication uses it.
+    pub(super) ddl_capture: Option<&'a String>,
+}
+
+/// Returns the first line, which identifies a multi-line statement.
+pub(super) fn first_line(statement: &str) -> &str {
+    statement.lines().next().unwrap_or_default()
+}
+
+/// Drops the slot and then the publication, so that the slot never exists without its publication.
+/// Missing objects are ignored.
+pub(super) async fn drop_objects(
+    config: &Config,
+    made: &CreatedObjects<'_>,
+) -> Result<(), PgError> {
+    let mut connection = Connection::connect(config, Replication::Off).await?;
+    if let Some(slot) = made.slot {
+        // This node's agent has stopped. Do not terminate another client that holds the slot.
+        drop_slot(&mut connection, slot, false).await?;
+        drop_set(&mut connection, slot).await?;
+    }
+    if let Some(publication) = made.publication {
+        let sql = catalog::drop_publication_sql(&mut connection, publication).await?;
+        match connection.batch_execute(&sql).await {
+            // The statement waited for an event trigger that removed a table from the locked publication.
+            Err(error) if error.is_catalog_conflict() => {
+                connection.batch_execute(&sql).await?;
+            }
+            dropped => dropped?,
+        }
+    }
+    if let Some(publication) = made.ddl_capture
+        && let Err(error) = remove_unused_ddl_capture(&mut connection, publication).await
+    {
+        // Leftover DDL capture is harmless and must not block removing the source.
+        tracing::warn!(%error, "cannot remove DDL capture, so DDL may still be recorded; an administrator can \
+             remove it");
+    }
+    Ok(())
+}
+
+async fn remove_unused_ddl_capture(
+    connection: &mut Connection,
+    publication: &str,
+) -> Result<(), SourceError> {
+    lock_ddl_capture(connection, DDL_LOCK_WAIT_MAX).await?;
+    if ddl_capture(connection, publication)
+        .await?
+        .is_removed_with_source()
+    {
+        for script in &*REMOVE {
+            change_ddl_capture(connection, script).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Like [`drop_objects`], for cleanup after another error. A failure is only logged.
+pub(super) async fn drop_created(config: &Config, made: &CreatedObjects<'_>) {
+    if let Err(error) = drop_objects(config, made).await {
+        tracing::warn!(%error, "cannot drop the objects that a failed setup created");
+    }
+}
