@@ -9,17 +9,13 @@
 //! undoes a copied transaction then also undoes a captured one, which the applier sees as a gap.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
 use futures_util::future::try_join_all;
 use pgcapture_engine::{
-    apply::initial_copy::{CopyProgress, CopyStep, Piece, TableCopy, cut},
+    apply::initial_copy::{CopyProgress, CopyStep, PieceQueue, QueuedTable, cut},
     codes::initial_copy as codes,
     lsn::Lsn,
 };
@@ -123,7 +119,8 @@ pub async fn copy(
     let missing = target
         .missing(&mut source, &snapshot, &plan, &pieces)
         .await?;
-    copy_rows(options, &snapshot, &plan, &pieces, missing, progress).await?;
+    let queue = PieceQueue::new(queued_tables(&plan), &pieces, missing);
+    copy_rows(options, &snapshot, &plan, queue, progress).await?;
 
     let sequences = plan.sequences_sql(&mut source).await?;
     let views = plan.views_sql(&mut source).await?;
@@ -172,114 +169,58 @@ fn set_step(progress: &watch::Sender<CopyProgress>, step: CopyStep) {
     progress.send_modify(|progress| progress.step = step);
 }
 
-/// The pieces that remain to be copied.
-struct Queue {
-    pieces: Mutex<VecDeque<Piece>>,
-    /// Number of pieces not yet copied, per table.
-    left: Vec<AtomicU64>,
-}
-
-impl Queue {
-    fn new(table_count: usize, pieces: Vec<Piece>) -> Self {
-        let left: Vec<_> = (0..table_count).map(|_| AtomicU64::new(0)).collect();
-        for piece in &pieces {
-            if let Some(left) = left.get(piece.table) {
-                left.fetch_add(1, Ordering::Relaxed);
-            }
-        }
-        let pieces = Mutex::new(pieces.into());
-        Self { pieces, left }
-    }
-
-    fn next_if(&self, is_due: impl Fn(&Piece) -> bool) -> Option<Piece> {
-        let pieces = self.pieces.lock();
-        pieces
-            .unwrap_or_else(PoisonError::into_inner)
-            .pop_front_if(|piece| is_due(piece))
-    }
-
-    /// Marks a piece as copied. Returns whether its table is now complete.
-    fn done(&self, piece: &Piece) -> bool {
-        let left = self.left.get(piece.table);
-        left.is_some_and(|left| left.fetch_sub(1, Ordering::Relaxed) == 1)
-    }
-}
-
-fn bytes_by_table(pieces: &[Piece]) -> BTreeMap<usize, u64> {
-    let mut sums = BTreeMap::new();
-    for piece in pieces {
-        *sums.entry(piece.table).or_default() += piece.bytes;
-    }
-    sums
+fn queued_tables(plan: &Plan) -> Vec<QueuedTable> {
+    let tables = plan.tables.iter().map(|it| QueuedTable {
+        name: it.name.to_string(),
+        is_in_extension: it.is_in_extension,
+    });
+    tables.collect()
 }
 
 /// Copies the missing pieces concurrently. Each stream takes the next piece when it finishes the
 /// previous one.
-///
-/// The tables of extensions are committed first. PostGIS, for example, checks the rows of other tables against `spatial_ref_sys`.
 async fn copy_rows(
     options: &CopyOptions,
     snapshot: &Snapshot,
     plan: &Plan,
-    all: &[Piece],
-    mut missing: Vec<Piece>,
+    queue: PieceQueue,
     progress: &watch::Sender<CopyProgress>,
 ) -> Result<(), CopyError> {
-    let bytes = |pieces: &[Piece]| pieces.iter().map(|piece| piece.bytes).sum::<u64>();
-    let (resumed_bytes, started) = (bytes(all) - bytes(&missing), Instant::now());
-    let is_early = |piece: &Piece| {
-        plan.tables
-            .get(piece.table)
-            .is_some_and(|it| it.is_in_extension)
-    };
-    missing.sort_by_key(|piece| !is_early(piece));
-    let early_count = missing.partition_point(is_early);
-    let phases = [(true, early_count), (false, missing.len() - early_count)];
-    let (total_bytes, missing_bytes) = (bytes_by_table(all), bytes_by_table(&missing));
-    let queue = Queue::new(plan.tables.len(), missing);
-    let tables_done = queue
-        .left
-        .iter()
-        .filter(|left| left.load(Ordering::Relaxed) == 0)
-        .count();
-    progress.send_replace(CopyProgress {
-        step: CopyStep::Rows,
-        tables: plan.tables.len() as u64,
-        tables_done: tables_done as u64,
-        bytes: bytes(all),
-        bytes_done: resumed_bytes,
-        ..CopyProgress::default()
-    });
-    let (queue, total_bytes, missing_bytes) = (&queue, &total_bytes, &missing_bytes);
-    let run_stream = |is_early_phase: bool| async move {
+    let (queue, started) = (
+        &SharedQueue {
+            queue: Mutex::new(queue),
+            progress,
+        },
+        Instant::now(),
+    );
+    let run_stream = || async move {
         let mut stream = Stream::open(&options.source, &options.target).await?;
-        while let Some(piece) = queue.next_if(|it| is_early(it) == is_early_phase) {
-            let Some(table) = plan.tables.get(piece.table) else {
-                continue;
-            };
-            let of_table = |sums: &BTreeMap<usize, u64>| sums.get(&piece.table).map_or(0, |it| *it);
-            progress.send_modify(|progress| {
-                progress
-                    .running
-                    .entry(piece.table)
-                    .or_insert_with(|| TableCopy {
-                        name: table.name.to_string(),
-                        bytes: of_table(total_bytes),
-                        bytes_done: of_table(total_bytes) - of_table(missing_bytes),
-                    });
-            });
-            stream.copy_piece(snapshot, table, &piece).await?;
-            let is_whole = queue.done(&piece);
-            progress.send_modify(|progress| {
-                progress.copied(piece.table, piece.bytes, is_whole);
-                progress.estimate(resumed_bytes, started.elapsed());
-            });
+        while let Some(piece) = queue.update(PieceQueue::take) {
+            if let Some(table) = plan.tables.get(piece.table) {
+                stream.copy_piece(snapshot, table, &piece).await?;
+                queue.update(|queue| queue.finish(&piece, started.elapsed()));
+            }
         }
         Ok::<_, CopyError>(())
     };
-    for (is_early_phase, piece_count) in phases {
+    while let Some(piece_count) = queue.update(PieceQueue::begin_phase) {
         let stream_count = piece_count.min(options.streams_max.max(1) as usize);
-        try_join_all((0..stream_count).map(|_| run_stream(is_early_phase))).await?;
+        try_join_all((0..stream_count).map(|_| run_stream())).await?;
     }
     Ok(())
+}
+
+struct SharedQueue<'a> {
+    queue: Mutex<PieceQueue>,
+    progress: &'a watch::Sender<CopyProgress>,
+}
+
+impl SharedQueue<'_> {
+    /// Changes the queue, and publishes its progress.
+    fn update<T>(&self, change: impl FnOnce(&mut PieceQueue) -> T) -> T {
+        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = change(&mut queue);
+        self.progress.send_replace(queue.progress().clone());
+        result
+    }
 }

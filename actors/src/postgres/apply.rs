@@ -14,6 +14,8 @@ mod session;
 
 mod owners;
 
+mod extensions;
+
 pub(super) mod hooks;
 
 mod privileges;

@@ -47,7 +47,8 @@ pub use self::{
     snapshot::{ServerRun, Snapshot},
     tables::{CopyTable, Plan, Scope},
     target::Target,
-    whole::{Unsupported, unsupported},
+    trial::TrialFindings,
+    whole::{LACKS_MEMBERSHIP, Unsupported, unsupported},
 };
 pub(super) use self::{
     refresh::database_search_path, rows::copy_pages, tables::ALL_PAGES, trial::TrialRestore,

@@ -123,11 +123,37 @@ pub async fn compare(
     replica: &Schema,
     on_replica: &mut Connection,
 ) -> Result<Vec<Difference>, PgError> {
+    confirm(
+        source,
+        replica,
+        on_replica,
+        ["BEGIN READ WRITE", "ROLLBACK"],
+    )
+    .await
+}
+
+/// Like [`compare`], for a session in a transaction that may write.
+pub(super) async fn compare_in_transaction(
+    source: &Schema,
+    replica: &Schema,
+    on_replica: &mut Connection,
+) -> Result<Vec<Difference>, PgError> {
+    let savepoint = ["SAVEPOINT probe", "ROLLBACK TO probe; RELEASE probe"];
+    confirm(source, replica, on_replica, savepoint).await
+}
+
+/// `enclosure` has the statements that begin and undo a probe.
+async fn confirm(
+    source: &Schema,
+    replica: &Schema,
+    on_replica: &mut Connection,
+    enclosure: [&str; 2],
+) -> Result<Vec<Difference>, PgError> {
     let mut confirmed = Vec::new();
     for difference in schema::differences(source, replica) {
         if let Some((ours, theirs)) = difference.probes()
-            && let Some(ours) = reprint(on_replica, ours).await?
-            && Some(ours) == reprint(on_replica, theirs).await?
+            && let Some(ours) = reprint(on_replica, ours, enclosure).await?
+            && Some(ours) == reprint(on_replica, theirs, enclosure).await?
         {
             continue;
         }
@@ -148,15 +174,19 @@ pub(super) fn with_extension_operators(statements: &str) -> String {
 }
 
 /// Returns `None` when the server rejects the probe, for example because it names a missing column.
-async fn reprint(connection: &mut Connection, probe: &str) -> Result<Option<String>, PgError> {
+async fn reprint(
+    connection: &mut Connection,
+    probe: &str,
+    [begin, undo]: [&str; 2],
+) -> Result<Option<String>, PgError> {
     let probe = with_extension_operators(probe);
-    let sql = format!("BEGIN READ WRITE; {SETTINGS}; {SUPPRESS_EVENT_TRIGGERS}; {probe}");
+    let sql = format!("{begin}; {SETTINGS}; {SUPPRESS_EVENT_TRIGGERS}; {probe}");
     let printed = async {
         connection.batch_execute(&sql).await?;
         connection.simple_query(PROBED).await
     };
     let printed = printed.await;
-    connection.batch_execute("ROLLBACK").await?;
+    connection.batch_execute(undo).await?;
     match printed {
         Ok(rows) => Ok(Some(join_values(&rows, "")?)),
         Err(error @ PgError::Server(_)) if !error.has_sqlstate("55P03") => {

@@ -217,7 +217,13 @@ async fn an_unfinished_copy_is_dropped_unless_an_object_of_the_replica_depends_o
 
 #[tokio::test]
 async fn reading_the_schema_does_not_make_a_migration_the_victim_of_a_deadlock() {
-    let schema = "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE a (); CREATE TABLE b (); CREATE PUBLICATION p FOR TABLE t";
+    tokio::join!(copy_beside("LOCK b"), copy_beside("LOCK v"));
+}
+
+/// Copies while a migration runs `first`, and later locks the table `a`.
+async fn copy_beside(first: &str) {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE a (); CREATE TABLE b (); CREATE VIEW v AS SELECT; \
+         CREATE PUBLICATION p FOR TABLE t";
     let mut harness = Harness::start(schema).await;
     harness.replica("r").await;
     let (options, (progress, _)) = (
@@ -226,7 +232,7 @@ async fn reading_the_schema_does_not_make_a_migration_the_victim_of_a_deadlock()
     );
     let migration = tokio::sync::Mutex::new(harness.server.connect("shop").await);
     let copied = copy(&options, &progress, async |at| {
-        migration.lock().await.run("BEGIN; LOCK b").await;
+        migration.lock().await.run(&format!("BEGIN; {first}")).await;
         Ok(at)
     });
     let migrated = async {

@@ -19,6 +19,8 @@ mod pieces;
 
 mod progress;
 
+mod queue;
+
 mod script;
 mod superuser_statements;
 
@@ -30,6 +32,9 @@ pub use self::{
     literals::standard_statements,
     pieces::{PIECE_BYTES, Piece, TableSize, cut},
     progress::{CopyProgress, CopyStep, TableCopy},
-    script::{has_implicit_operator, not_null_lookalikes, without_tablespaces},
+    queue::{PieceQueue, QueuedTable},
+    script::{
+        has_implicit_operator, not_null_lookalikes, with_optional_schemas, without_tablespaces,
+    },
     superuser_statements::SuperuserStatement,
 };

@@ -158,6 +158,20 @@ impl Difference {
         [REFERENCED_INDEX, INTERNAL_TRIGGERS].contains(&self.key.aspect.as_str())
     }
 
+    /// Returns whether a switchover continues with a warning. In a partial upgrade, `plan` has reported that
+    /// security labels are not copied.
+    #[must_use]
+    pub fn is_accepted(&self, is_partial: bool) -> bool {
+        self.is_minor() || is_partial && self.key.aspect.starts_with("security label")
+    }
+
+    /// Returns whether this difference after the initial copy would stop the cutover, which first corrects the order
+    /// of foreign keys.
+    #[must_use]
+    pub fn would_stop_cutover(&self, is_partial: bool) -> bool {
+        !self.is_accepted(is_partial) && self.key.aspect != KEY_ORDER
+    }
+
     /// Returns the probes of the source and the replica if both have one, in which case the
     /// difference may only be in formatting.
     #[must_use]

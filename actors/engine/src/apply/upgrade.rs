@@ -61,6 +61,8 @@ pub enum Topic {
     Roles,
     /// Roles with a hash of their stored password, if the password is readable.
     Passwords,
+    /// Roles that can log in, if their passwords are not readable.
+    HiddenPasswords,
     /// Server settings that affect query results.
     ServerSettings,
     /// User mappings whose options the role may not read.
@@ -117,6 +119,23 @@ impl Inventory {
 
     fn get(&self, topic: Topic, name: &str) -> Option<&str> {
         self.0.get(&(topic, name.to_owned())).map(String::as_str)
+    }
+
+    /// Returns the names in `ours` that `other` does not have in `theirs` with the same value.
+    fn lacking(&self, ours: Topic, other: &Self, theirs: Topic) -> Vec<String> {
+        let lacking = self
+            .of(ours)
+            .filter(|(name, value)| other.get(theirs, name) != Some(value));
+        lacking.map(|(name, _)| name.to_owned()).collect()
+    }
+
+    /// Describes the values in `ours` for which `other` has another one in `theirs`.
+    fn changing(&self, ours: Topic, other: &Self, theirs: Topic) -> Vec<String> {
+        let changing = self.of(ours).filter_map(|(name, value)| {
+            let then = other.get(theirs, name).filter(|then| *then != value)?;
+            Some(format!("{name} from {value} to {then}"))
+        });
+        changing.collect()
     }
 
     fn differing_passwords(&self, other: &Self) -> Vec<String> {
@@ -179,18 +198,8 @@ pub struct Obstacle {
 /// not be migrated is a warning instead of an error.
 #[must_use]
 pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec<Obstacle> {
-    let lacking = |ours, theirs| {
-        let things = source.of(ours);
-        let lacking = things.filter(|(name, value)| other.get(theirs, name) != Some(value));
-        lacking.map(|(name, _)| name.to_owned()).collect()
-    };
-    let changing = |ours, theirs| {
-        let changing = source.of(ours).filter_map(|(name, value)| {
-            let then = other.get(theirs, name).filter(|then| *then != value)?;
-            Some(format!("{name} from {value} to {then}"))
-        });
-        changing.collect()
-    };
+    let lacking = |ours, theirs| source.lacking(ours, other, theirs);
+    let changing = |ours, theirs| source.changing(ours, other, theirs);
     let affected_by = |major, topic| match other.has_major(major) && !source.has_major(major) {
         true => source.names(topic),
         false => Vec::new(),
@@ -222,6 +231,8 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         (differs, "only in the other database", other.names_not_in(source, Topic::Settings)),
         (differs, "only on the other server", other.names_not_in(source, Topic::Roles)),
         (differs, "roles whose stored passwords differ", source.differing_passwords(other)),
+        (differs, "roles whose passwords only a superuser can copy or compare; unless you have set them, they have no \
+                   password on the other server", source.names(Topic::HiddenPasswords)),
         (differs, "server settings that will change", changing(Topic::ServerSettings, Topic::ServerSettings)),
         (differs, "the stream will include stored generated columns, because PostgreSQL 18 requires them for \
                    updates", affected_by(18, Topic::GeneratedIdentities)),

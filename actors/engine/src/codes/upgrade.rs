@@ -166,8 +166,8 @@ pub const NOT_COPIED: ErrorCode = ErrorCode {
     text: "Roles and settings are copied in one transaction, so nothing was changed. Only a superuser may \
            create superusers or change certain settings. A database's settings and grants require the \
            roles that they refer to.",
-    next: "create the listed roles or settings on the other server manually, add --copy-roles, or use a \
-           superuser on that server",
+    next: "create the named role or setting on the other server manually, or use a superuser on that server. A \
+           provider's superuser can be created as an ordinary role. If a setting lacks its role, add --copy-roles",
 };
 
 pub const TRIAL_INCOMPLETE: ErrorCode = ErrorCode {

@@ -77,22 +77,6 @@ impl Session {
         owners(&mut self.connection).await
     }
 
-    pub(crate) async fn is_trusted_extension(&mut self, name: &str) -> Result<bool, PgError> {
-        let sql = "SELECT bool_and(trusted AND superuser) IS TRUE FROM pg_available_extension_versions WHERE name = $1::name";
-        self.connection.query_value(sql, &[&name]).await
-    }
-
-    /// Returns whether the installed version of an extension is an update of `version`.
-    pub(crate) async fn has_newer_extension(
-        &mut self,
-        name: &str,
-        version: &str,
-    ) -> Result<bool, PgError> {
-        let sql = "SELECT EXISTS (SELECT FROM pg_extension, pg_extension_update_paths(extname) \
-             WHERE extname = $1::name AND source = $2 AND target = extversion AND path IS NOT NULL)";
-        self.connection.query_value(sql, &[&name, &version]).await
-    }
-
     /// Creates the roles, schemas and grants of `setup`.
     pub(crate) async fn prepare_stand_ins(&mut self, setup: &Setup) -> Result<(), PgError> {
         self.run_own_ddl(vec![prepare_sql(setup)]).await?;

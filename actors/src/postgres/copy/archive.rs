@@ -4,7 +4,7 @@ use std::{io::Write as _, path::Path, time::Duration};
 
 use pgcapture_engine::apply::initial_copy::{
     ColumnTemplates, GuardedEntries, KeyOrder, choose, choose_all, standard_statements,
-    with_column_order, without_tablespaces,
+    with_column_order, with_optional_schemas, without_tablespaces,
 };
 use tempfile::{NamedTempFile, TempPath};
 use tokio::{
@@ -15,13 +15,15 @@ use tokio::{
 use super::{
     CopyError, Plan, Section, key_order,
     programs::{Programs, run},
+    session::{self, APPLICATION_NAME},
 };
-use crate::postgres::{Config, Connection, dump::LOCK_TIMEOUT};
+use crate::postgres::{Config, Connection, PgError, dump::LOCK_TIMEOUT};
 
 /// How long one run of `pg_dump` waits for locks, while it holds those of other tables. This is below the default
 /// `deadlock_timeout`, so that in a deadlock with a migration `pg_dump` fails first.
 const LOCK_WAIT: Duration = Duration::from_millis(750);
 
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const LOCK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Options that omit the parts restored only with the whole schema. Privileges and owners refer to
@@ -43,6 +45,7 @@ pub struct Archive {
     is_whole: bool,
     lacks_superuser: bool,
     missing_tablespaces: Vec<String>,
+    optional_schemas: Vec<String>,
 }
 
 impl Archive {
@@ -60,22 +63,12 @@ impl Archive {
         plan: &Plan,
     ) -> Result<Self, CopyError> {
         let file = temporary()?.into_temp_path();
-        let deadline = Instant::now() + LOCK_TIMEOUT;
-        loop {
-            match run(
-                "pg_dump",
-                dump_command(&programs, config, snapshot, plan, &file),
-            )
-            .await
-            {
-                Err(CopyError::Program { output, .. })
-                    if output.contains("IN ACCESS SHARE MODE") && Instant::now() < deadline =>
-                {
-                    sleep(LOCK_RETRY_DELAY).await;
-                }
-                result => break result.map(drop)?,
-            }
-        }
+        let name = format!("{APPLICATION_NAME}/{}", source.backend_pid());
+        let config = config.clone().with_application_name(name);
+        run_dump(&config, || {
+            dump_command(&programs, &config, snapshot, plan, &file)
+        })
+        .await?;
         let mut list = programs.command("pg_restore");
         list.arg("--list").arg(&file);
         let list = run("pg_restore", list).await?;
@@ -100,6 +93,7 @@ impl Archive {
             is_whole: plan.is_whole,
             lacks_superuser: plan.lacks_superuser,
             missing_tablespaces: plan.missing_tablespaces.clone(),
+            optional_schemas: plan.optional_schemas.clone(),
         })
     }
 
@@ -126,12 +120,67 @@ impl Archive {
         if name == "post-data" {
             script = self.key_order.with_references(&script);
         }
+        if name == "pre-data" && !self.optional_schemas.is_empty() {
+            script = with_optional_schemas(&script, &self.optional_schemas);
+        }
         let script = without_tablespaces(&standard_statements(&script), &self.missing_tablespaces);
         Ok(Section::of(
             with_column_order(script, templates),
             guarded,
             self.lacks_superuser,
         ))
+    }
+}
+
+/// Runs `pg_dump`, and repeats it while a migration holds a lock.
+async fn run_dump(config: &Config, command: impl Fn() -> Command) -> Result<(), CopyError> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    loop {
+        let mut was_cancelled = false;
+        let watch = async {
+            if let Err(error) = cancel_lock_wait(config, &mut was_cancelled).await {
+                tracing::warn!(%error, "cannot check whether pg_dump is waiting for a lock");
+            }
+            std::future::pending().await
+        };
+        let result = tokio::select! {
+            result = run("pg_dump", command()) => result,
+            never = watch => never,
+        };
+        match result {
+            Err(CopyError::Program { output, .. })
+                if (was_cancelled || output.contains("IN ACCESS SHARE MODE"))
+                    && Instant::now() < deadline =>
+            {
+                sleep(LOCK_RETRY_DELAY).await;
+            }
+            result => return result.map(drop),
+        }
+    }
+}
+
+/// Cancels the statement of `pg_dump` once it has waited for [`LOCK_WAIT`] or is in a deadlock. Its own timeout covers only
+/// tables, but it also waits for views and sequences.
+async fn cancel_lock_wait(config: &Config, was_cancelled: &mut bool) -> Result<(), PgError> {
+    let waiting = format!(
+        "SELECT pid FROM pg_stat_activity WHERE application_name = $1 AND wait_event_type = 'Lock' \
+         AND (clock_timestamp() - query_start > '{} ms' \
+          OR EXISTS (SELECT FROM unnest(pg_blocking_pids(pid)) holder WHERE pid = ANY (pg_blocking_pids(holder))))",
+        LOCK_WAIT.as_millis()
+    );
+    sleep(LOCK_POLL_INTERVAL).await;
+    let mut connection = session::connect(config).await?;
+    loop {
+        let pids: Vec<i32> = connection
+            .query_column(&waiting, &[&config.application_name()])
+            .await?;
+        if let Some(pid) = pids.first() {
+            *was_cancelled = true;
+            return connection
+                .execute("SELECT pg_cancel_backend($1)", &[pid])
+                .await;
+        }
+        sleep(LOCK_POLL_INTERVAL).await;
     }
 }
 

@@ -16,9 +16,10 @@ pub(super) fn replacement(statement: &str) -> Option<String> {
             run(statement)
         ),
         // The schema comparison names a comment that differs.
-        SuperuserStatement::PublicComment => format!(
-            "BEGIN IF EXISTS (SELECT FROM pg_namespace WHERE nspname = 'public' AND pg_has_role(nspowner, 'USAGE')) \
+        SuperuserStatement::SchemaComment { schema } => format!(
+            "BEGIN IF EXISTS (SELECT FROM pg_namespace WHERE nspname = {} AND pg_has_role(nspowner, 'USAGE')) \
              THEN {} END IF; END",
+            quote_literal(&schema),
             run(statement)
         ),
         SuperuserStatement::ObjectOwner { schema, owner } => {

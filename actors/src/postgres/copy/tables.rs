@@ -204,6 +204,8 @@ pub struct Plan {
     pub(super) replays_ddl: bool,
     /// Tablespaces of the source in which the replica cannot create objects.
     pub(super) missing_tablespaces: Vec<String>,
+    /// Schemas that an administrator may have created on the replica for an extension that its role cannot install.
+    pub(super) optional_schemas: Vec<String>,
     /// Whether to copy security labels. Requires all their providers on the replica.
     pub(super) has_labels: bool,
     /// Whether to copy the comments of extensions, which only their owner may set.

@@ -110,10 +110,12 @@ impl Target {
                     "SET session_replication_role = replica; SET pgcapture.replaying = on",
                 )
                 .await?;
+            // Once the position table is visible, the catalog sync for dumps would run the same grant.
+            connection.batch_execute("BEGIN").await?;
             position::prepare(&mut connection).await?;
             let grant = grant_to_owner_sql(&["sources", "copies", "copied_pieces"]);
             connection
-                .batch_execute(&format!("{CREATE_PROGRESS_TABLES}; {grant}"))
+                .batch_execute(&format!("{CREATE_PROGRESS_TABLES}; {grant}; COMMIT"))
                 .await
         };
         prepared
@@ -184,6 +186,10 @@ impl Target {
             format!("CREATE SCHEMA IF NOT EXISTS {name};\n")
         });
         let schemas: String = schemas.collect();
+        let earlier_schemas = "SELECT quote_literal(array_agg(oid)) FROM pg_namespace";
+        let earlier_schemas = self.connection.query_value(earlier_schemas, &[]).await;
+        let earlier_schemas: String =
+            earlier_schemas.map_err(CopyError::on_target("list the schemas"))?;
         let each = |write: fn(&CopyTable) -> String, between| {
             plan.tables
                 .iter()
@@ -203,7 +209,7 @@ impl Target {
             quote_literal(snapshot.name()),
             each(|table| table.size.pages.to_string(), ","),
             each(|table| table.size.bytes.to_string(), ","),
-            created_objects_sql(plan.is_whole),
+            created_objects_sql(plan.is_whole, &earlier_schemas),
             if plan.is_whole {
                 String::new()
             } else {
@@ -324,12 +330,14 @@ pub(super) fn signature_text(plan: &Plan, schema: &str) -> String {
 
 /// Returns a query for the objects that the open transaction created, found through their
 /// dependency on a schema. Excludes extension members and internal parts of other objects.
-fn created_objects_sql(is_whole: bool) -> String {
+///
+/// `earlier_schemas` is an array literal of OIDs. A `GRANT` makes such a schema look new.
+fn created_objects_sql(is_whole: bool, earlier_schemas: &str) -> String {
     let is_new = "xmin = pg_current_xact_id()::xid";
     let others = OUTSIDE_SCHEMAS.iter().filter(|_| is_whole).map(|catalog| {
         format!(
             " UNION SELECT tableoid, oid FROM {catalog} WHERE {is_new} AND oid >= 16384 \
-             AND oid NOT IN (SELECT oid FROM pg_namespace WHERE nspname ~ '^(public$|pg_)')"
+             AND oid NOT IN (SELECT oid FROM pg_namespace WHERE nspname ~ '^(public$|pg_)' OR oid = ANY ({earlier_schemas}))"
         )
     });
     // The relations of an extension would be conflicts for the next attempt. If there are any, all new

@@ -1,12 +1,33 @@
 //! Restores the whole schema without rows in a transaction that is rolled back, to find a statement
-//! that the initial copy would fail on.
+//! that the initial copy would fail on, or an object that it would change.
 
-use pgcapture_engine::{apply::fallback::is_transient, codes::initial_copy as codes};
+use pgcapture_engine::{
+    apply::{
+        fallback::is_transient,
+        schema::{Difference, Schema},
+    },
+    codes::initial_copy as codes,
+};
 
 use super::{
     Archive, CopyError, Plan, Programs, Scope, Section, Target, session, target::SETTINGS, whole,
 };
-use crate::postgres::{Config, Connection, PgError};
+use crate::postgres::{Config, Connection, PgError, schema};
+
+#[derive(Debug)]
+pub struct TrialFindings {
+    /// The privileges that the role would lack on the restored tables.
+    pub missing_privileges: Vec<String>,
+    /// The differences between the source's schema and the restored one.
+    pub differences: Result<Vec<Difference>, CopyError>,
+}
+
+/// The source's schema in the snapshot of the trial.
+struct SourceSchema {
+    schema: Schema,
+    /// Definitions are printed from the latest catalog, so a concurrent migration makes the comparison inconclusive.
+    has_changed: bool,
+}
 
 /// The source's schema, ready for a trial restore.
 #[derive(Debug)]
@@ -42,8 +63,8 @@ impl TrialRestore {
         })
     }
 
-    /// Restores the schema in the open transaction of `replica`, and rolls that back. Returns the column that
-    /// `query` has selected in between.
+    /// Restores the schema in the open transaction of `replica`, and rolls that back. `privileges` is the query for
+    /// the missing privileges.
     ///
     /// # Errors
     ///
@@ -52,26 +73,39 @@ impl TrialRestore {
     pub(in crate::postgres) async fn run(
         mut self,
         replica: Connection,
-        query: &str,
-    ) -> Result<Vec<String>, CopyError> {
+        privileges: &str,
+    ) -> Result<TrialFindings, CopyError> {
         let mut target = Target {
             connection: replica,
         };
         let [tables, indexes] = self.sections(&mut target).await?;
-        // Release the source's snapshot and locks before the slow part.
-        drop(self);
+        let corrections = self.plan.corrections(&mut self.source).await?;
+        let public = self.plan.public_schema_sql(&mut self.source).await?;
+        // This releases the source's snapshot and locks before the slow part.
+        let expected = read_last(self.source).await;
         let restored = async {
             execute(&mut target, SETTINGS, "the session's settings").await?;
             restore(&mut target, &tables).await?;
+            execute(
+                &mut target,
+                &corrections,
+                "a definition that pg_dump does not keep",
+            )
+            .await?;
+            execute(&mut target, &public, "the grants of schema public").await?;
             restore(&mut target, &indexes).await?;
-            let selected = target.connection.query_column(query, &[]).await;
-            selected.map_err(CopyError::on_target("inspect the restored schema"))
+            let missing = target.connection.query_column(privileges, &[]).await;
+            Ok(TrialFindings {
+                missing_privileges: missing
+                    .map_err(CopyError::on_target("inspect the restored schema"))?,
+                differences: differences(expected, &mut target.connection).await,
+            })
         };
-        let restored = restored.await;
+        let restored: Result<TrialFindings, CopyError> = restored.await;
         let undone = target.connection.batch_execute("ROLLBACK").await;
-        let selected = restored?;
+        let findings = restored?;
         undone.map_err(CopyError::on_target("roll back"))?;
-        Ok(selected)
+        Ok(findings)
     }
 
     async fn sections(&mut self, target: &mut Target) -> Result<[Section; 2], CopyError> {
@@ -101,6 +135,39 @@ async fn export_snapshot(config: &Config) -> Result<(Connection, String), PgErro
     let name = source.query_value("SELECT pg_export_snapshot()", &[]);
     let name = name.await?;
     Ok((source, name))
+}
+
+/// Reads the schema, and ends the session.
+async fn read_last(mut source: Connection) -> Result<SourceSchema, PgError> {
+    let before = schema::fingerprint(&mut source).await?;
+    let schema = schema::read(&mut source, schema::Scope::Whole).await?;
+    source.batch_execute("ROLLBACK").await?;
+    let has_changed = schema::fingerprint(&mut source).await? != before;
+    Ok(SourceSchema {
+        schema,
+        has_changed,
+    })
+}
+
+async fn differences(
+    expected: Result<SourceSchema, PgError>,
+    replica: &mut Connection,
+) -> Result<Vec<Difference>, CopyError> {
+    let expected = expected.map_err(CopyError::on_source("read the schema"))?;
+    let compared = async {
+        let restored = schema::read(replica, schema::Scope::Whole).await?;
+        schema::compare_in_transaction(&expected.schema, &restored, replica).await
+    };
+    let differences = compared
+        .await
+        .map_err(CopyError::on_target("compare the restored schema"))?;
+    if expected.has_changed && !differences.is_empty() {
+        return Err(CopyError::check(
+            &codes::SCHEMA_CHANGED,
+            "the source's schema changed during the trial".to_owned(),
+        ));
+    }
+    Ok(differences)
 }
 
 async fn restore(target: &mut Target, section: &Section) -> Result<(), CopyError> {

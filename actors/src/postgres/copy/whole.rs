@@ -26,8 +26,15 @@ const RELATIONS: &str = "SELECT nspname AS schema, relname AS name, relkind = 'S
 
 const EXTENSIONS: &str = "SELECT extname FROM pg_extension WHERE extname <> 'pgcapture'";
 
+/// The beginning of the error that lists the owners of which the replica's role is not a member.
+pub const LACKS_MEMBERSHIP: &str = "the replica's role must be a superuser, or a member of";
+
+const EXTENSION_SCHEMAS: &str =
+    "SELECT nspname FROM pg_namespace WHERE oid IN (SELECT extnamespace FROM pg_extension)";
+
 /// Selects the roles that the schema refers to, and whether each owns an object. PostgreSQL records
-/// no dependencies on the bootstrap superuser, so its objects are looked up directly.
+/// no dependencies on the bootstrap superuser, so its objects are looked up directly. Its schemas for extensions
+/// may exist on the replica already.
 const ROLES: &str = "SELECT pg_get_userbyid(role) AS name, bool_or(owns) AS owns FROM (\
      SELECT refobjid, deptype = 'o' FROM pg_shdepend, pg_identify_object(classid, objid, 0) o \
      WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database()) \
@@ -38,15 +45,17 @@ const ROLES: &str = "SELECT pg_get_userbyid(role) AS name, bool_or(owns) AS owns
        WHERE relkind IN ('r', 'p', 'v', 'm', 'S') \
        UNION ALL SELECT tableoid, oid, proowner, pronamespace FROM pg_proc \
        UNION ALL SELECT tableoid, oid, typowner, typnamespace FROM pg_type WHERE typtype IN ('d', 'e') \
-       UNION ALL SELECT tableoid, oid, nspowner, oid FROM pg_namespace) o (catalog, id, owner, schema) \
+       UNION ALL SELECT tableoid, oid, nspowner, oid FROM pg_namespace \
+        WHERE oid NOT IN (SELECT extnamespace FROM pg_extension)) o (catalog, id, owner, schema) \
      WHERE owner = 10 AND id >= 16384 AND schema::regnamespace::text !~ '^(pgcapture$|pg_)' \
      AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = catalog AND objid = id AND deptype = 'e')\
      ) named (role, owns) GROUP BY 1 ORDER BY 1";
 
 /// Checks whether each role in `$1` is missing, and whether it owns objects (`$2`) that we are not
-/// allowed to transfer to it.
+/// allowed to transfer to it. From PostgreSQL 16 on, a role's creator is a member without that privilege.
 const ROLE_CHECKS: &str = "SELECT quote_ident(name) AS name, oid IS NULL AS is_missing, \
-     (owns AND NOT pg_has_role(oid, 'MEMBER')) IS TRUE AS lacks_membership \
+     (owns AND NOT pg_has_role(oid, CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END)) \
+     IS TRUE AS lacks_membership \
      FROM unnest($1, $2) WITH ORDINALITY v (name, owns, place) LEFT JOIN pg_roles ON rolname = name ORDER BY place";
 
 /// Selects the foreign keys from the tables in `$1` to other tables.
@@ -165,6 +174,11 @@ impl Plan {
                 .await;
             self.lacks_superuser =
                 lacks_superuser.map_err(CopyError::on_target("check the role's privileges"))?;
+            if self.lacks_superuser {
+                let schemas = source.query_column(EXTENSION_SCHEMAS, &[]).await;
+                self.optional_schemas =
+                    schemas.map_err(CopyError::on_source("list the extensions"))?;
+            }
         }
         Ok(())
     }
@@ -233,7 +247,7 @@ pub(super) async fn obstacles(
         ),
         (
             &codes::NOT_WRITABLE,
-            "the replica's role must be a superuser, or a member of",
+            LACKS_MEMBERSHIP,
             roles.without_membership,
         ),
         (

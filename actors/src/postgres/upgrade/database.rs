@@ -29,6 +29,18 @@ pub(super) const FIRING_TRIGGERS: &str = "FROM pg_event_trigger WHERE evtenabled
      AND evtfoid NOT IN (SELECT f.oid FROM pg_proc f JOIN pg_namespace n ON n.oid = pronamespace \
          WHERE nspname = 'pgcapture')";
 
+/// Selects the grants that our tables lack. A repeated grant would rewrite the catalog row, and could make a concurrent one fail.
+///
+/// `pg_dump` fails unless its role may read these tables, so everyone may read those that hold only positions and catalog
+/// entries. Conflicts show the keys of rows, and are for the database's owner. DDL capture manages the grants of its own tables.
+const MISSING_GRANTS: &str = "SELECT 'GRANT USAGE ON SCHEMA pgcapture TO PUBLIC;' FROM pg_namespace \
+     WHERE nspname = 'pgcapture' AND pg_has_role(nspowner, 'USAGE') AND NOT has_schema_privilege('public', oid, 'USAGE') \
+     UNION ALL SELECT format('GRANT SELECT ON %s TO %s;', oid::regclass, reader) FROM pg_class, \
+     LATERAL (SELECT CASE WHEN relname IN ('sources', 'upgrade_identities', 'copies', 'copied_pieces', 'stale_tables', \
+      'hooks', 'source_catalog') THEN 'public' ELSE 'pg_database_owner' END::name) r (reader) \
+     WHERE relnamespace = 'pgcapture'::regnamespace AND relkind IN ('r', 'S') AND relname !~ '^ddl_' \
+     AND pg_has_role(relowner, 'USAGE') AND NOT has_table_privilege(reader, oid, 'SELECT')";
+
 /// Poll interval for server state that has no notification. It is short because the application is
 /// waiting.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -47,6 +59,10 @@ const SESSION: &str = "SET pgcapture.replaying = on; SET search_path = ''; SET D
 /// The lock timeout of each attempt, in milliseconds. The application queues behind the waiting
 /// request. The last one exceeds the default `deadlock_timeout`, after which autovacuum yields.
 const LOCK_TIMEOUTS_MS: [u64; 5] = [50, 50, 200, 200, 1_500];
+
+/// Maximum attempts of a transaction that conflicts with other catalog changes, such as the agent's update of the event
+/// triggers. An attempt fails only after the other transaction has committed, so the next one needs no delay.
+const CONFLICT_ATTEMPTS_MAX: u32 = 5;
 
 pub(super) const TABLE_LOCKED: &str = "a long-running transaction holds a lock on the table";
 
@@ -114,6 +130,17 @@ impl Database {
         self.connection.batch_execute(sql).await
     }
 
+    /// Runs statements as one transaction, and repeats it after a catalog conflict.
+    pub(super) async fn run_repeating(&mut self, sql: &str) -> Result<(), PgError> {
+        for _ in 1..CONFLICT_ATTEMPTS_MAX {
+            match self.run(sql).await {
+                Err(error) if error.is_catalog_conflict() => {}
+                result => return result,
+            }
+        }
+        self.run(sql).await
+    }
+
     /// Runs a query that returns one text column.
     pub(super) async fn column(
         &mut self,
@@ -176,7 +203,7 @@ impl Database {
     /// Runs DDL in one transaction without firing event triggers.
     pub(super) async fn run_ddl(&mut self, sql: &str) -> Result<(), PgError> {
         let muted = self.mute().await?.around(sql);
-        self.run(&muted).await
+        self.run_repeating(&muted).await
     }
 
     /// Runs the statements that a query generates, each in its own transaction. A session that
@@ -209,11 +236,11 @@ impl Database {
             let limited = format!(
                 "SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = {wait}; {sql}"
             );
-            match self.run(&limited).await {
+            match self.run_repeating(&limited).await {
                 Ok(()) => return Ok(true),
                 // The application has dropped the table meanwhile.
                 Err(error) if error.has_sqlstate("42P01") => return Ok(true),
-                Err(error) if error.has_sqlstate("55P03") => {
+                Err(error) if error.is_lock_conflict() => {
                     sleep(Duration::from_millis(wait)).await;
                 }
                 Err(error) => return Err(error),
@@ -223,22 +250,26 @@ impl Database {
     }
 
     /// Creates the `pgcapture` schema with the position table, then runs `ddl` and `insert` in the
-    /// same transaction.
-    ///
-    /// `pg_dump` fails unless its role may read these tables, so everyone may read those that hold only positions and catalog
-    /// entries. Conflicts show the keys of rows, and are for the database's owner. DDL capture manages the grants of its own tables.
+    /// same transaction. Repeats the transaction after a catalog conflict.
     pub(super) async fn create_pgcapture_objects(
         &mut self,
         ddl: &str,
         insert: Option<(&str, &[&dyn Parameter])>,
     ) -> Result<(), PgError> {
-        let grants = "SELECT 'GRANT USAGE ON SCHEMA pgcapture TO PUBLIC;' FROM pg_namespace \
-             WHERE nspname = 'pgcapture' AND pg_has_role(nspowner, 'USAGE') \
-             UNION ALL SELECT format('GRANT SELECT ON %s TO %s;', oid::regclass, CASE WHEN relname IN ('sources', \
-              'upgrade_identities', 'copies', 'copied_pieces', 'stale_tables', 'hooks', 'source_catalog') \
-              THEN 'PUBLIC' ELSE 'pg_database_owner' END) FROM pg_class \
-             WHERE relnamespace = 'pgcapture'::regnamespace AND relkind IN ('r', 'S') AND relname !~ '^ddl_' \
-             AND pg_has_role(relowner, 'USAGE')";
+        for _ in 1..CONFLICT_ATTEMPTS_MAX {
+            match self.try_create_objects(ddl, insert).await {
+                Err(error) if error.is_catalog_conflict() => {}
+                result => return result,
+            }
+        }
+        self.try_create_objects(ddl, insert).await
+    }
+
+    async fn try_create_objects(
+        &mut self,
+        ddl: &str,
+        insert: Option<(&str, &[&dyn Parameter])>,
+    ) -> Result<(), PgError> {
         let mute = self.mute().await?;
         let created = async {
             self.run(&format!("BEGIN; {}", mute.begin)).await?;
@@ -247,7 +278,7 @@ impl Database {
             if let Some((sql, parameters)) = insert {
                 self.connection.execute(sql, parameters).await?;
             }
-            let grants = self.column(grants, &[]).await?.concat();
+            let grants = self.column(MISSING_GRANTS, &[]).await?.concat();
             self.run(&format!("{grants}{} COMMIT", mute.end)).await
         };
         let created = created.await;

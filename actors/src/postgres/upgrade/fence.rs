@@ -202,7 +202,7 @@ impl Database {
     /// Alters a database setting, and returns the time from which new sessions have it.
     async fn alter_database(&mut self, action: &str) -> Result<String, PgError> {
         let name = self.current_database().await?;
-        self.run(&format!("ALTER DATABASE {} {action}", quote_ident(&name)))
+        self.run_repeating(&format!("ALTER DATABASE {} {action}", quote_ident(&name)))
             .await?;
         self.connection.query_value("SELECT now()::text", &[]).await
     }

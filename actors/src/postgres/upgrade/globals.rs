@@ -13,6 +13,10 @@ use crate::postgres::{PgError, Row};
 
 const FACTS: &str = include_str!("globals.sql");
 
+/// The application's roles that can log in to this database.
+const LOGIN_ROLES: &str = "SELECT quote_ident(rolname) FROM pg_roles WHERE rolcanlogin AND NOT rolsuper \
+     AND rolname <> session_user AND has_database_privilege(oid, current_database(), 'CONNECT')";
+
 /// Keeps password hashes and setting values out of the server log, if the role has the privilege.
 const UNLOGGED: &str = "DO $$ BEGIN SET LOCAL log_statement = none; SET LOCAL log_min_error_statement = panic; \
      SET LOCAL log_min_duration_statement = -1; SET LOCAL log_min_duration_sample = -1; \
@@ -32,8 +36,6 @@ pub struct Globals {
 #[derive(Clone, Default)]
 pub struct GlobalsScript {
     statements: Vec<(String, String)>,
-    /// Roles are created without their passwords, because the source's role may not read them.
-    pub lacks_passwords: bool,
 }
 
 impl GlobalsScript {
@@ -116,6 +118,11 @@ impl Database {
                 inventory.add(fact.topic, &fact.name, &fact.hash);
             }
         }
+        if !self.may_read_passwords().await? {
+            for role in self.column(LOGIN_ROLES, &[]).await? {
+                inventory.add(Topic::HiddenPasswords, &role, "");
+            }
+        }
         Ok(())
     }
 
@@ -140,7 +147,6 @@ impl Database {
         let known = self.column(known, &[]).await?;
         let is_known = |name: &String| name.contains('.') || known.contains(&name.to_lowercase());
         let is_new = |role: &String| !present.contains_key(&(Topic::Roles, format!("role {role}")));
-        let has_passwords = source.may_read_passwords().await?;
         for fact in source.facts(&database, major).await? {
             let here = present.get(&(fact.topic, fact.name.clone()));
             let is_due = match fact.topic == Topic::Settings {
@@ -151,7 +157,6 @@ impl Database {
                 && is_due
                 && fact.setting.iter().all(is_known)
             {
-                script.lacks_passwords |= fact.new_role.is_some() && !has_passwords;
                 let name = match fact.topic == Topic::Passwords {
                     true => format!("password of role {}", fact.name),
                     false => fact.name,

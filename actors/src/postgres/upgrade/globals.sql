@@ -16,6 +16,11 @@ settings AS (
     WHERE lower(name) <> 'pgcapture.replay_as_superuser'
 ),
 roles AS (SELECT *, oid::regrole::text AS role FROM pg_roles WHERE rolname !~ '^(pg_|pgcapture_replay$)'),
+-- From 16 on, the creator of a role gets a membership with only the ADMIN option, which it cannot revoke. Ours do not count.
+memberships AS (
+    SELECT * FROM pg_auth_members m
+    WHERE pg_get_userbyid(member) <> current_user OR NOT to_jsonb(m) @> '{"inherit_option": false, "set_option": false}'
+),
 this AS (SELECT * FROM pg_database WHERE datname = current_database()),
 facts (place, topic, name, value, new_role, setting, statement) AS (
     SELECT 1, 'role', 'role ' || role, concat(attributes, extract(epoch FROM rolvaliduntil)), role, NULL,
@@ -35,12 +40,14 @@ facts (place, topic, name, value, new_role, setting, statement) AS (
                 WHEN admin THEN ' WITH ADMIN OPTION' END) END
         FROM target, roles JOIN (
             SELECT roleid, member, bool_or(admin_option), bool_or((to_jsonb(m)->>'inherit_option')::boolean),
-                bool_or((to_jsonb(m)->>'set_option')::boolean) FROM pg_auth_members m GROUP BY 1, 2
-        ) m (roleid, member, admin, inherits, sets) ON member = oid
+                bool_or((to_jsonb(m)->>'set_option')::boolean) FROM memberships m GROUP BY 1, 2
+        ) m (roleid, member, has_admin, inherits, sets) ON member = oid,
+        -- From 16 on, only a superuser can give itself this option.
+        LATERAL (SELECT has_admin AND (major < 16 OR rolsuper OR rolname <> current_user)) a (admin)
     -- This fact has no statement. A new membership is copied with its options, and an existing one keeps
     -- them.
     UNION ALL SELECT 3, 'role', format('admin option of %s in %s', role, roleid::regrole), '', NULL, NULL, NULL
-        FROM roles JOIN pg_auth_members ON member = roles.oid AND admin_option
+        FROM roles JOIN memberships ON member = roles.oid AND admin_option
     UNION ALL SELECT 4, 'role', format('%s on parameter %s for %s', privilege_type, parname, role), '', NULL, NULL,
         CASE WHEN major >= 15 THEN concat('GRANT ', privilege_type, ' ON PARAMETER ', quote_ident(parname), ' TO ', role,
             CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END) END

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::postgres::{
     Connection, Parameter, PgError, Replication,
-    catalog::{STAND_IN_SUFFIX, oid_columns_sql, spare_members, with_spares},
+    catalog::{STAND_IN_SUFFIX, oid_columns_sql, spare_members, with_partitions, with_spares},
     config::TargetSession,
     ddl::exposed_publication,
 };
@@ -106,11 +106,10 @@ const HIDDEN_MAPPINGS: &str = "SELECT format('for %I server %I', usename, m.srvn
 /// `publication` is an SQL expression.
 pub(super) fn published(publication: &str) -> String {
     let in_spares = spare_members(publication);
-    format!(
-        "WITH published AS MATERIALIZED (SELECT relid FROM pg_publication p, \
-         pg_get_publication_tables(p.pubname::text) WHERE p.pubname = {publication} UNION {in_spares}) \
-         SELECT relid FROM published UNION SELECT t.relid::oid FROM published p, pg_partition_tree(p.relid) t"
-    )
+    with_partitions(&format!(
+        "SELECT relid FROM pg_publication p, pg_get_publication_tables(p.pubname::text) \
+         WHERE p.pubname = {publication} UNION {in_spares}"
+    ))
 }
 
 fn uncaptured() -> String {

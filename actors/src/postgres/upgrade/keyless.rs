@@ -116,6 +116,7 @@ impl Database {
         if !self.has_table("upgrade_identities").await? {
             return Ok(Vec::new());
         }
+        // `ALTER PUBLICATION` takes a weaker lock, and raising that one could deadlock with the application.
         let restore = format!(
             "WITH listed AS (SELECT relation, former, former <> 'n' AND EXISTS (SELECT FROM pg_index \
                  WHERE indrelid = relation AND indisprimary AND indimmediate) AS has_key FROM {LISTED}), \
@@ -124,7 +125,7 @@ impl Database {
              published AS (SELECT pubname, relid FROM pg_publication, pg_get_publication_tables(pubname::text) \
                  WHERE (pubupdate OR pubdelete) AND (pubname, relid) NOT IN (TABLE ours) \
                  UNION SELECT pubname, prrelid FROM ours WHERE prrelid NOT IN (SELECT relation FROM listed)) \
-             SELECT concat((SELECT format('ALTER PUBLICATION %I DROP TABLE ONLY %s; ', pubname, relation) FROM ours \
+             SELECT concat('LOCK TABLE ONLY ', relation, '; ', (SELECT format('ALTER PUBLICATION %I DROP TABLE ONLY %s; ', pubname, relation) FROM ours \
                      WHERE prrelid = relation AND NOT has_key), \
                  'ALTER TABLE ONLY ', relation, ' REPLICA IDENTITY ', CASE former WHEN 'n' THEN 'NOTHING' ELSE 'DEFAULT' END) \
              FROM listed WHERE has_key OR NOT EXISTS (SELECT FROM published p WHERE p.relid = relation \

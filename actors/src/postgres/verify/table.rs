@@ -18,7 +18,7 @@ use pgcapture_engine::{
 use crate::postgres::{
     PgError, Row,
     catalog::{is_key, publication_tables},
-    quote_ident,
+    quote_ident, quote_literal,
 };
 
 /// First version with row filters and column lists.
@@ -241,8 +241,22 @@ impl<'a> Relation<'a> {
         }
     }
 
+    /// Waiting for a partition while holding the others could deadlock with a migration. A partitioned table is therefore
+    /// locked in short attempts, until the session's `lock_timeout`.
     pub(super) fn lock_sql(&self) -> String {
-        format!("LOCK TABLE {} IN ACCESS SHARE MODE", self.from)
+        let lock = format!("LOCK TABLE {} IN ACCESS SHARE MODE", self.from);
+        if !self.only.is_empty() {
+            return lock;
+        }
+        let block = format!(
+            "DECLARE session_timeout text := current_setting('lock_timeout'); \
+             deadline timestamptz := clock_timestamp() + session_timeout::interval; \
+             BEGIN SET LOCAL lock_timeout = '100ms'; \
+             LOOP BEGIN {lock}; EXIT; EXCEPTION WHEN lock_not_available THEN \
+              IF clock_timestamp() > deadline THEN RAISE; END IF; PERFORM pg_sleep(0.05); END; END LOOP; \
+             PERFORM set_config('lock_timeout', session_timeout, true); END"
+        );
+        format!("DO {}", quote_literal(&block))
     }
 
     fn row_hash(&self) -> String {

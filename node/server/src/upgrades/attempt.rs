@@ -237,6 +237,8 @@ impl Run {
         let Pair {
             source, replica, ..
         } = &*pair;
+        // The publication's statement would fail at a table that was dropped during the row comparison.
+        check_same_capture(from, &source.publication, capture).await?;
         to.drop_slot(&source.slot).await?;
         let allows_spares = source.owns_publication && self.upgrades.sources.reads_spares();
         let publication = to

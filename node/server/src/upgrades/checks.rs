@@ -132,10 +132,6 @@ async fn future_inventory(
         return to.inventory(slot, publication).await;
     };
     plan.note(format!("start copies: {}", listed(&names)));
-    if script.lacks_passwords {
-        let text = "the source's role is not allowed to read passwords, so the new roles will have no password";
-        plan.warn(&codes::NOT_REPLICATED, text);
-    }
     Ok(future)
 }
 

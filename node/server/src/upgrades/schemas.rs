@@ -70,11 +70,8 @@ impl Run {
                 sides.differed = differences;
                 return Ok(false);
             }
-            // `plan` reported that security labels are not copied, and `--partial` accepted that.
             let is_partial = sides.pair.upgrade.is_partial;
-            let is_accepted = |it: &Difference| {
-                it.is_minor() || is_partial && it.key.aspect.starts_with("security label")
-            };
+            let is_accepted = |it: &Difference| it.is_accepted(is_partial);
             // The summary names only the first ones.
             differences.sort_by_key(is_accepted);
             let text = format!("the schemas differ: {}", summary(&differences));

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use pgcapture_actors::postgres::{Config, upgrade::Database};
+use pgcapture_actors::postgres::{Config, copy::LACKS_MEMBERSHIP, upgrade::Database};
+use pgcapture_config::check::Check;
 use pgcapture_engine::{
     apply::upgrade::listed,
     cluster::{Source, UpgradeCommand},
@@ -32,6 +33,13 @@ use crate::{
 const NAME_CHARS_MAX: usize = 55;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns whether the options can fix a failed check of the replica, which is checked again when it is added.
+fn is_fixed(check: &Check, options: StartOptions) -> bool {
+    options.globals.roles
+        && (check.code == ROLE_MISSING.code || check.text.contains(LACKS_MEMBERSHIP))
+        || options.sets_identities && !options.is_partial && check.code == REFERS_TO_UNCAPTURED.code
+}
 
 impl Upgrades {
     /// Checks both databases, then makes the new one a logical replica unless a check failed or
@@ -85,14 +93,7 @@ impl Upgrades {
         let other = spec.connection()?;
         let is_new = copy.follower.is_none();
         let mut plan = Box::pin(self.check(&source, &other, is_new, options)).await?;
-        // The options fix these, and the replica is checked again when it is added.
-        let is_fixed = |code: &str| {
-            options.globals.roles && code == ROLE_MISSING.code
-                || options.sets_identities
-                    && !options.is_partial
-                    && code == REFERS_TO_UNCAPTURED.code
-        };
-        copy.checks.retain(|check| !is_fixed(&check.code));
+        copy.checks.retain(|check| !is_fixed(check, options));
         plan.checks.extend(copy.checks);
         if dry_run && is_new && !plan.has_errors() && !options.trial_timeout.is_zero() {
             let config = self.sources.connection_of(&source)?;

@@ -3,14 +3,14 @@
 use pgcapture_actors::{
     causes::with_causes,
     copy::CopyError,
-    postgres::{Config, upgrade::Database},
+    postgres::{Config, copy::TrialFindings, upgrade::Database},
 };
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
-    apply::upgrade::listed,
+    apply::{schema::summary, upgrade::listed},
     codes::{
         initial_copy::{SCHEMA_CHANGED, SCHEMA_REJECTED},
-        upgrade::{NO_PRIVILEGE, TRIAL_INCOMPLETE},
+        upgrade::{NO_PRIVILEGE, SCHEMA_DIFFERS, TRIAL_INCOMPLETE},
     },
 };
 use tokio::time::timeout;
@@ -30,21 +30,8 @@ pub(super) async fn check_restore(
     let globals = to.globals_script(&mut from, options.globals).await?;
     drop(from);
     let trial = Box::pin(to.try_restore(source, publication, &globals));
-    let incomplete = |reason: &str| format!("{}: {reason}", TRIAL_INCOMPLETE.title);
     match timeout(options.trial_timeout, trial).await {
-        Ok(Ok(lacking)) if lacking.is_empty() => {
-            plan.note("the new database accepted the schema in a trial restore");
-        }
-        Ok(Ok(lacking)) => {
-            let text = format!(
-                "privileges that the role would lack in the new database: {}",
-                listed(&lacking)
-            );
-            let next = "on the source, grant them to the table's owner, or to a role that pgcapture's role is a member of \
-                        on the new server";
-            plan.checks
-                .push(Check::with_code(CheckSeverity::Error, &NO_PRIVILEGE, text).next(next));
-        }
+        Ok(Ok(findings)) => report(plan, findings, options),
         Ok(Err(CopyError::Check { error_code, what }))
             if error_code.code == SCHEMA_REJECTED.code =>
         {
@@ -65,4 +52,40 @@ pub(super) async fn check_restore(
         }
     }
     Ok(())
+}
+
+fn incomplete(reason: &str) -> String {
+    format!("{}: {reason}", TRIAL_INCOMPLETE.title)
+}
+
+fn report(plan: &mut SourcePlan, findings: TrialFindings, options: StartOptions) {
+    let TrialFindings {
+        missing_privileges,
+        differences,
+    } = findings;
+    let mut differences = differences.unwrap_or_else(|error| {
+        plan.warn(&TRIAL_INCOMPLETE, incomplete(&with_causes(&error)));
+        Vec::new()
+    });
+    differences.retain(|it| it.would_stop_cutover(options.is_partial));
+    if missing_privileges.is_empty() && differences.is_empty() {
+        plan.note("the new database accepted the schema in a trial restore");
+    }
+    if !missing_privileges.is_empty() {
+        let text = format!(
+            "privileges that the role would lack in the new database: {}",
+            listed(&missing_privileges)
+        );
+        let next = "on the source, grant them to the table's owner, or to a role that pgcapture's role is a member of \
+                    on the new server";
+        plan.checks
+            .push(Check::with_code(CheckSeverity::Error, &NO_PRIVILEGE, text).next(next));
+    }
+    if !differences.is_empty() {
+        let text = format!("the copied schema would differ: {}", summary(&differences));
+        let next = "correct these objects on the source or in the new database, and run plan again. Or run start, and then let an \
+                    administrator correct them in the new database, or pass --accept-schema-differences to the cutover";
+        plan.checks
+            .push(Check::with_code(CheckSeverity::Error, &SCHEMA_DIFFERS, text).next(next));
+    }
 }

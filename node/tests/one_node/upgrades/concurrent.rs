@@ -39,6 +39,24 @@ async fn refreshes_and_role_changes_after_the_first_checks_are_reported() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_switchover_repeats_a_statement_whose_catalog_row_was_changed_concurrently() -> Result<()>
+{
+    let (harness, new) = upgraded().await?;
+    let rehearse = format!("upgrade rehearse shop --no-verify {LONG_DOWNTIME}");
+    harness.node.run(&rehearse).await?;
+    // An update of the event triggers alters every function in the schema.
+    let holder = new.session("postgres").await?;
+    holder
+        .sql("BEGIN READ WRITE; ALTER FUNCTION pgcapture.refuse_writes SET jit = off")
+        .await?;
+    let rehearsal = harness.node.start(&rehearse)?;
+    let is_waiting = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'transactionid' AND query ~ 'refuse_writes')";
+    new.until(is_waiting, "t").await?;
+    holder.sql("COMMIT").await?;
+    rehearsal.until_output("rehearsal, done").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_subscriber_that_is_prepared_as_documented_survives_every_switchover() -> Result<()> {
     let ((harness, new), subscriber) = tokio::try_join!(upgraded(), Server::start())?;
     let (node, old) = (&harness.node, &harness.server);

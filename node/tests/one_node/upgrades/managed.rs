@@ -57,6 +57,37 @@ async fn owners_and_grantors_are_restored_and_backups_keep_working() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_administrators_extension_and_a_role_that_was_created_by_hand_are_accepted() -> Result<()>
+{
+    let prepare = "CREATE SCHEMA ext; COMMENT ON SCHEMA ext IS 'shared'; CREATE EXTENSION pg_buffercache SCHEMA ext; ALTER ROLE keeper CREATEROLE; \
+         SET ROLE keeper; CREATE ROLE manual; RESET ROLE";
+    let grant = "GRANT SELECT ON ext.pg_buffercache TO backup";
+    let schema = format!(
+        "{prepare}; GRANT manual TO keeper WITH ADMIN OPTION; CREATE SCHEMA m AUTHORIZATION manual"
+    );
+    let Some((harness, new)) = managed(&schema).await? else {
+        return Ok(());
+    };
+    // The role needs a privilege on an object, or its GRANT is an error.
+    let readable = "GRANT USAGE ON SCHEMA ext TO PUBLIC; GRANT pg_monitor TO keeper";
+    new.sql(&format!("{prepare}; {readable}")).await?;
+    harness.server.sql(&format!("{readable}; {grant}")).await?;
+    let plan = "upgrade plan shop --to $NEW --copy-roles --timeout 2m # 3: 1 check(s) failed";
+    let report = harness.node.run(plan).await?.stdout;
+    assert!(
+        report.contains("would differ: grants of relation ext.pg_buffercache"),
+        "{report}"
+    );
+
+    new.sql(grant).await?;
+    let commands = format!(
+        "upgrade start shop --to $NEW --copy-roles
+         upgrade cutover shop {LONG_DOWNTIME} # no password on the other server: backup"
+    );
+    harness.node.run(&commands).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_plan_names_the_privileges_that_an_owner_has_revoked_from_itself() -> Result<()> {
     let schema = "REVOKE UPDATE, TRUNCATE, TRIGGER ON s.t FROM own";
     let Some((harness, _new)) = managed(schema).await? else {

@@ -226,9 +226,20 @@ async fn a_definition_that_binds_to_another_operator_or_function_is_a_difference
          CREATE TABLE t (email citext PRIMARY KEY); CREATE VIEW joined AS SELECT 1 FROM t a JOIN t b USING (email); \
          CREATE UNIQUE INDEX i ON t (NULLIF(email, '')); CREATE FUNCTION label(anyelement) RETURNS int LANGUAGE sql AS 'SELECT 1'; \
          CREATE VIEW labelled AS SELECT label(1); CREATE FUNCTION label(int) RETURNS int RETURN 2";
-    let (harness, _new) = upgrading(schema).await?;
+    let (harness, _new) = servers(Server::setup(), Server::setup().newer()).await?;
+    harness.captures(schema, "").await?;
+    let differing =
+        "operators and functions of index i … view public.joined … view public.labelled";
+    let plan = harness
+        .node
+        .run("upgrade plan shop --to $NEW --timeout 2m # 3: 1 check(s) failed")
+        .await?;
+    assert!(
+        differing.split(" … ").all(|it| plan.stdout.contains(it)),
+        "{plan:?}"
+    );
     let rejected = format!(
-        "upgrade cutover shop {LONG_DOWNTIME} # 1: PGC-U14 … operators and functions of index i … view public.joined … view public.labelled"
+        "upgrade start shop --to $NEW\nupgrade cutover shop {LONG_DOWNTIME} # 1: PGC-U14 … {differing}"
     );
     harness.node.run(&rejected).await.map(drop)
 }

@@ -62,7 +62,7 @@ pub struct TableCopy {
 
 impl CopyProgress {
     /// Records a copied piece. `is_last` means that its table is now complete.
-    pub fn copied(&mut self, table: usize, bytes: u64, is_last: bool) {
+    pub(super) fn copied(&mut self, table: usize, bytes: u64, is_last: bool) {
         self.bytes_done += bytes;
         if is_last {
             self.tables_done += 1;
@@ -74,7 +74,7 @@ impl CopyProgress {
 
     /// Estimates the remaining time from this attempt's rate. `resumed_bytes` bytes were copied by earlier
     /// attempts and do not count towards that rate.
-    pub fn estimate(&mut self, resumed_bytes: u64, elapsed: Duration) {
+    pub(super) fn estimate(&mut self, resumed_bytes: u64, elapsed: Duration) {
         let copied_bytes = self.bytes_done.saturating_sub(resumed_bytes) as f64;
         let left = self.bytes.saturating_sub(self.bytes_done) as f64;
         self.remaining =

@@ -82,6 +82,17 @@ pub fn without_tablespaces(script: &str, missing: &[String]) -> String {
     })
 }
 
+/// Rewrites a script to accept the schemas in `optional` if they exist.
+#[must_use]
+pub fn with_optional_schemas(script: &str, optional: &[String]) -> String {
+    rewritten(script, |statement| {
+        let name = statement.strip_prefix("CREATE SCHEMA ")?;
+        optional
+            .contains(&unquoted(name))
+            .then(|| format!("CREATE SCHEMA IF NOT EXISTS {name}"))
+    })
+}
+
 /// Returns the table and the name of each constraint that a script adds under a name that PostgreSQL 18
 /// may have generated for a `NOT NULL`. The table is as written in SQL.
 #[must_use]

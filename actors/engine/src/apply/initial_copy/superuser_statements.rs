@@ -9,8 +9,8 @@ pub enum SuperuserStatement {
     ObjectOwner { schema: String, owner: String },
     /// Before PostgreSQL 15, the first superuser owns the schema `public`.
     PublicOwner { owner: String },
-    /// Only the owner of the schema `public` can set its comment.
-    PublicComment,
+    /// Only the owner of a schema can set its comment. An administrator may own `public` and the schemas of extensions.
+    SchemaComment { schema: String },
     /// Changes the session's authorization for a grant by another grantor. This statement changes only its role.
     Grantor(String),
 }
@@ -22,8 +22,11 @@ impl SuperuserStatement {
         if let Some(role) = statement.strip_prefix("SET SESSION AUTHORIZATION ") {
             return Some(Self::Grantor(format!("SET ROLE {role}")));
         }
-        if statement.starts_with(r#"COMMENT ON SCHEMA "public" "#) {
-            return Some(Self::PublicComment);
+        if let Some(rest) = statement.strip_prefix("COMMENT ON SCHEMA ") {
+            let name = Vec::from_iter(Tokens(rest).take_while(|it| it.kind != Kind::Space));
+            return Some(Self::SchemaComment {
+                schema: unquoted(&text(&name)),
+            });
         }
         if statement == "RESET SESSION AUTHORIZATION" {
             return Some(Self::Grantor("RESET ROLE".to_owned()));
