@@ -17,6 +17,7 @@ mod mapping;
 mod predicate;
 pub mod progress;
 pub mod request;
+pub mod retry;
 pub mod rules;
 pub mod settings;
 pub mod stamp;

@@ -34,7 +34,7 @@ use tokio::sync::watch;
 
 use self::{filling::FillingReader, reader::RoutedReader};
 pub use self::{
-    filling::{Holders, NodeLog},
+    filling::{Holders, NodeLog, UNREACHABLE_TIMEOUT},
     reader::{RouteState, Site},
 };
 use super::{

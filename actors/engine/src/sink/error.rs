@@ -15,6 +15,8 @@ pub struct SinkError {
     pub message: String,
     /// The delay that the target has asked for. It is zero if the target has not asked.
     pub retry_after: Duration,
+    /// How long a session waits before it reports this error.
+    pub detection_time: Duration,
     /// Whether the failed attempt has delivered events that the next attempt with the same batch does not repeat.
     pub has_progressed: bool,
     /// The option whose value is invalid.
@@ -34,6 +36,7 @@ impl SinkError {
             code,
             message: characters.take(MESSAGE_CHARS_MAX).map(printable).collect(),
             retry_after: Duration::ZERO,
+            detection_time: Duration::ZERO,
             has_progressed: false,
             option: None,
         }
@@ -57,6 +60,12 @@ impl SinkError {
             true => Self::new(&sink::DENIED, self.message),
             false => self,
         }
+    }
+
+    /// Returns whether another instance of the sink has written to the target.
+    #[must_use]
+    pub fn is_fenced(&self) -> bool {
+        self.code.code == sink::FENCED.code
     }
 
     /// Returns whether the error can end without a change to the sink. Other errors halt the sink.

@@ -61,7 +61,7 @@ impl Resync {
             }
             if let Some(error) = target.write_ends(outcome.ends, retry).await? {
                 let since = self.end_failing_since.get_or_insert_with(Instant::now);
-                if since.elapsed() >= retry.limit {
+                if since.elapsed() >= retry.limit() {
                     self.host.save(progress.cancel_claimed()).await?;
                 }
                 self.report(Some(error));

@@ -1,8 +1,11 @@
-//! Back-off after a sink's errors, and the limit on how long it retries.
+//! Waits between a sink's attempts, and reports its errors and its recovery.
 
 use std::time::Duration;
 
-use pgcapture_engine::{backoff::Backoff, codes::sink, sink::error::SinkError};
+use pgcapture_engine::sink::{
+    error::SinkError,
+    retry::{Recovery, RetrySchedule},
+};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -11,22 +14,10 @@ use tokio::{
 use super::status::{State, Status};
 use crate::definition::Definition;
 
-const FIRST_DELAY: Duration = Duration::from_millis(250);
-const DELAY_MAX: Duration = Duration::from_secs(30);
-
-/// A session without any write counts as recovered after this time. The error may otherwise be
-/// about to recur, as soon as the session delivers the same rows.
-const IDLE_RECOVERY: Duration = Duration::from_secs(2);
-
-/// How long a session must last before the back-off and the retry limit start again.
-const IDLE_RESET: Duration = Duration::from_secs(60);
-
 pub(super) struct Retry {
     sink: String,
-    pub(super) limit: Duration,
-    backoff: Backoff,
-    failing_since: Option<Instant>,
-    idle_since: Option<Instant>,
+    schedule: RetrySchedule,
+    started: Instant,
     status: watch::Sender<Status>,
     /// Whether large rows are being written, or the previous session ended at such rows.
     pub(super) is_large_write_pending: bool,
@@ -36,42 +27,22 @@ impl Retry {
     pub(super) fn new(definition: &Definition, status: watch::Sender<Status>) -> Self {
         Self {
             sink: definition.names().sink.clone(),
-            limit: definition.settings.retry_for,
-            backoff: Backoff::new(FIRST_DELAY, DELAY_MAX),
-            failing_since: None,
-            idle_since: None,
+            schedule: RetrySchedule::new(definition.settings.retry_for),
+            started: Instant::now(),
             status,
             is_large_write_pending: false,
         }
     }
 
+    pub(super) const fn limit(&self) -> Duration {
+        self.schedule.limit()
+    }
+
     /// Reports an error and waits before the next attempt. Returns the error with which the sink
     /// halts instead.
     pub(super) async fn wait(&mut self, error: SinkError) -> Result<(), SinkError> {
-        if !error.is_retryable() {
-            return Err(error);
-        }
-        self.idle_since = None;
-        // A target that limits its rate fails again and again, but works.
-        if error.has_progressed {
-            self.failing_since = None;
-            self.backoff.reset();
-        }
-        let elapsed = self
-            .failing_since
-            .get_or_insert_with(Instant::now)
-            .elapsed();
-        if elapsed >= self.limit {
-            let message = format!(
-                "still failing after {:?}: {}: {error}",
-                self.limit, error.code.code
-            );
-            return Err(SinkError::new(&sink::RETRIES_EXHAUSTED, message));
-        }
-        let delay = self
-            .backoff
-            .next_delay(rand::random())
-            .max(error.retry_after);
+        let now = self.started.elapsed();
+        let delay = self.schedule.failed(&error, now, rand::random())?;
         tracing::warn!(
             sink = self.sink,
             code = error.code.code,
@@ -86,10 +57,9 @@ impl Retry {
 
     /// Records a successful write.
     pub(super) fn succeeded(&mut self) {
-        if self.failing_since.take().is_some() {
+        if self.schedule.succeeded() {
             tracing::info!(sink = self.sink, "sink recovered");
         }
-        self.backoff.reset();
         self.report_running();
     }
 
@@ -99,11 +69,10 @@ impl Retry {
         if self.is_large_write_pending {
             return;
         }
-        let idle_for = self.idle_since.get_or_insert_with(Instant::now).elapsed();
-        if self.failing_since.is_none() || idle_for >= IDLE_RESET {
-            self.succeeded();
-        } else if idle_for >= IDLE_RECOVERY {
-            self.report_running();
+        match self.schedule.idled(self.started.elapsed()) {
+            Recovery::Complete => self.succeeded(),
+            Recovery::Probable => self.report_running(),
+            Recovery::Unknown => {}
         }
     }
 

@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// How long a reader waits for an unreachable node before reporting it. A restart takes less time.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
+pub const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Poll interval while waiting for an unreachable node.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
