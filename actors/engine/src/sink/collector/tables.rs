@@ -42,8 +42,8 @@ pub(super) struct Tables {
 #[derive(Debug)]
 struct Entry {
     schema: TableSchema,
-    /// The columns of the table's latest key, which a migration may have dropped since.
-    key: BTreeSet<String>,
+    /// The columns of the table's latest key in their order. A migration may have dropped that key since.
+    key: Vec<String>,
     /// A column of `key` was dropped or renamed while the table had no key. Another column may take its name.
     has_lost_key_column: bool,
     /// Only deletes have had this schema. The catalog may have columns that were added after them.
@@ -62,7 +62,7 @@ pub(super) enum Difference {
     Replaced,
     /// An enum label has disappeared.
     Relabelled,
-    /// The key has other columns, or they have other names.
+    /// The key has other columns, or they have other names or another order.
     Rekeyed,
     /// A statement has set the key, and the session has not seen the previous one.
     MaybeRekeyed,
@@ -175,7 +175,8 @@ impl Tables {
             Some(previous) => difference(previous, schema),
         };
         let key = schema.columns.iter().filter(|it| it.key_position > 0);
-        let mut key: BTreeSet<_> = key.map(|it| it.name.clone()).collect();
+        let key: BTreeMap<_, _> = key.map(|it| (it.key_position, it.name.clone())).collect();
+        let mut key = Vec::from_iter(key.into_values());
         let mut has_lost_key_column = false;
         if let Some(before) = tables.get(&name.table).filter(|it| !it.key.is_empty()) {
             if key.is_empty() {

@@ -89,6 +89,18 @@ fn a_new_key_column_with_the_name_of_a_dropped_one_needs_a_resync() {
 }
 
 #[test]
+fn another_order_of_the_key_columns_needs_a_resync() {
+    let steps = [[1, 2], [2, 1]].map(|positions| {
+        let mut table = schema("t", 9, &[("a", INT8), ("b", INT8)]);
+        for (column, position) in table.columns.iter_mut().zip(positions) {
+            column.key_position = position;
+        }
+        statement(table)
+    });
+    assert_eq!(Session::new(&[]).requests(steps), ["t"]);
+}
+
+#[test]
 fn truncating_the_recorded_statements_writes_nothing() {
     let mut message = truncate(&["ddl_logs", "users"]);
     message.truncate.as_mut().unwrap().relations[0].schema = OWN_SCHEMA.to_owned();
