@@ -43,7 +43,7 @@ const ACYCLIC_DIRS: [&str; 13] = [
 ];
 
 /// The only crates that opt out of the workspace lints, which forbid `unsafe`.
-const UNSAFE: [&str; 2] = ["actors/kafka-flush/Cargo.toml", "node/heap/Cargo.toml"];
+const UNSAFE: [&str; 2] = ["actors/kafka-native/Cargo.toml", "node/heap/Cargo.toml"];
 
 /// Dependency rule for a crate: the workspace crates that it may use and the third-party crates
 /// that it must not use.
@@ -81,7 +81,7 @@ const DEPENDENCY_RULES: [DependencyRule; 23] = [
         manifest: "actors/sinks/Cargo.toml",
         allowed: &[
             "pgcapture-engine",
-            "pgcapture-kafka-flush",
+            "pgcapture-kafka-native",
             "pgcapture-proto",
             "pgcapture-values",
         ],
@@ -191,7 +191,7 @@ const DEPENDENCY_RULES: [DependencyRule; 23] = [
         forbidden: "",
     },
     DependencyRule {
-        manifest: "actors/kafka-flush/Cargo.toml",
+        manifest: "actors/kafka-native/Cargo.toml",
         allowed: &[],
         forbidden: "",
     },
@@ -247,7 +247,7 @@ const WORKSPACE_CRATES: [&str; 21] = [
     "pgcapture-devtools",
     "pgcapture-engine",
     "pgcapture-heap",
-    "pgcapture-kafka-flush",
+    "pgcapture-kafka-native",
     "pgcapture-node",
     "pgcapture-proto",
     "pgcapture-server",

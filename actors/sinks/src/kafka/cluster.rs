@@ -1,15 +1,21 @@
 //! Looks up and creates topics.
 
-use std::{pin::pin, sync::Arc, time::Instant};
+use std::{
+    pin::pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use futures_util::FutureExt as _;
 use pgcapture_engine::{codes::sink, sink::error::SinkError};
 use rdkafka::{
     admin::{AdminClient, AdminOptions, NewTopic, ResourceSpecifier, TopicReplication},
+    client::Client,
     config::RDKafkaLogLevel,
     consumer::{BaseConsumer, Consumer as _},
     error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code},
 };
+use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -22,9 +28,32 @@ use super::{
 /// services accept no smaller value.
 const POSITION_SEGMENT_BYTES: &str = "52428800";
 
+/// Kafka's ID of a topic, in hexadecimal.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct TopicId(String);
+
+/// Returns whether a topic was deleted and created again. That is unknown without both IDs.
+pub(super) fn is_recreated(known: Option<&TopicId>, found: Option<&TopicId>) -> bool {
+    known
+        .zip(found)
+        .is_some_and(|(known, found)| known != found)
+}
+
+/// Returns the ID of each topic that has one.
+pub(super) fn topic_ids(
+    client: &Client<Context>,
+    names: &[&str],
+    timeout: Duration,
+) -> KafkaResult<Vec<Option<TopicId>>> {
+    let ids = pgcapture_kafka_native::topic_ids(client, names, timeout)?;
+    let format = |id: u128| TopicId(format!("{id:032x}"));
+    Ok(ids.into_iter().map(|id| id.map(format)).collect())
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Topic {
     pub(super) name: String,
+    pub(super) id: Option<TopicId>,
     pub(super) partitions: i32,
     /// This and the following settings are unknown without the permission `DescribeConfigs`.
     pub(super) bytes_max: Option<usize>,
@@ -115,8 +144,15 @@ impl Cluster {
             resource.get(setting)?.value.as_deref()
         };
         let policy = setting("cleanup.policy").unwrap_or_default();
+        let (action, context) = (
+            format!("read the ID of the topic {name}"),
+            self.probe.context(),
+        );
+        let call = |timeout| topic_ids(self.probe.client(), &[name], timeout);
+        let ids = context.retry(&action, || client::pause(&self.probe), call)?;
         Ok(Topic {
             name: name.to_owned(),
+            id: ids.into_iter().next().flatten(),
             partitions,
             bytes_max: setting("max.message.bytes").and_then(|it| it.parse().ok()),
             is_compacted: policy.contains("compact"),

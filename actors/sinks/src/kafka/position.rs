@@ -8,10 +8,10 @@ use pgcapture_engine::{
     sink::{error::SinkError, stamp::Stamp},
 };
 use rdkafka::Message as _;
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    cluster::{Cluster, Topic},
+    cluster::{Cluster, Topic, TopicId},
     reader::{Ranges, Reader},
 };
 
@@ -20,16 +20,24 @@ pub(super) const PARTITION: i32 = 0;
 
 pub(super) const STAMP_KEY: &str = "stamp";
 
-/// Followed by a topic's name. The value is a [`TableName`].
+/// Followed by a topic's name. The value is an [`Owner`].
 pub(super) const OWNER_KEY: &str = "topic:";
 
 /// The maximum number of tables under one prefix.
 pub(super) const TOPICS_MAX: usize = 100_000;
 
+/// The table that the sink writes to a topic.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Owner {
+    #[serde(flatten)]
+    pub(super) table: TableName,
+    pub(super) topic_id: Option<TopicId>,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Stored {
     pub(super) stamp: Option<Stamp>,
-    pub(super) owners: HashMap<String, TableName>,
+    pub(super) owners: HashMap<String, Owner>,
 }
 
 /// Reads the records before any open transaction. A running writer may have stored newer ones.

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     client::{Context, DeliveryFailure, RETRY_DELAY},
-    cluster::Topic,
+    cluster::{self, Topic, TopicId},
     config::Config,
     errors::{self, PURGED, SEQUENCE_GAP},
     queue::{BATCH_BYTES, QUEUE_BYTES, Queue},
@@ -106,6 +106,16 @@ impl Producer {
             self.set_window(&topic.name, bytes_max);
         }
         self.fetch_metadata(&topic.name)
+    }
+
+    /// Uses this client, because it stays connected while the sink is idle.
+    pub(super) fn topic_ids(
+        &self,
+        names: &[&str],
+        timeout: Duration,
+    ) -> Result<Vec<Option<TopicId>>, SinkError> {
+        let ids = cluster::topic_ids(self.inner.client(), names, timeout);
+        ids.map_err(|error| errors::convert("read the IDs of the topics", &error))
     }
 
     /// Makes a topic's batches at most half as large as those that a broker has refused.
@@ -241,7 +251,7 @@ impl Producer {
 
     /// Sends the record batches that are not full too, and runs at most one callback.
     fn flush_step(&self) {
-        pgcapture_kafka_flush::flush(&self.inner, POLL_STEP);
+        pgcapture_kafka_native::flush(&self.inner, POLL_STEP);
         self.inner.poll(Duration::ZERO);
     }
 

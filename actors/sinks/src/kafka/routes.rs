@@ -1,6 +1,6 @@
 //! Assigns tables to topics, and prevents two tables from sharing one.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use pgcapture_engine::{
     codes::sink,
@@ -11,7 +11,10 @@ use pgcapture_engine::{
     },
 };
 
-use super::{cluster::Topic, position::TOPICS_MAX};
+use super::{
+    cluster::{Topic, TopicId},
+    position::{Owner, TOPICS_MAX},
+};
 
 /// The table of a topic, or `None` for the message topic.
 pub(super) type Route<'a> = Option<&'a TableName>;
@@ -24,15 +27,17 @@ pub(super) fn route(event: &Event) -> Route<'_> {
 #[derive(Debug, Default)]
 pub(super) struct Routes {
     /// By topic, including those of earlier instances of the sink. At most [`TOPICS_MAX`].
-    owners: HashMap<String, TableName>,
-    /// The owners that the position topic does not have yet.
-    pub(super) unsaved: Vec<(String, TableName)>,
+    owners: HashMap<String, Owner>,
+    /// The topics that no committed batch has written to yet.
+    unwritten: BTreeSet<String>,
+    /// The topics whose current owner record the position topic lacks.
+    unsaved: BTreeSet<String>,
     tables: HashMap<TableName, Topic>,
     messages: Option<Topic>,
 }
 
 impl Routes {
-    pub(super) fn new(owners: HashMap<String, TableName>) -> Self {
+    pub(super) fn new(owners: HashMap<String, Owner>) -> Self {
         Self {
             owners,
             ..Self::default()
@@ -44,6 +49,13 @@ impl Routes {
     }
 
     pub(super) fn insert(&mut self, route: Route<'_>, topic: Topic) {
+        if let Some(owner) = self.owners.get_mut(&topic.name)
+            && topic.id.is_some()
+            && owner.topic_id != topic.id
+        {
+            owner.topic_id.clone_from(&topic.id);
+            self.unsaved.insert(topic.name.clone());
+        }
         match route {
             Some(table) => drop(self.tables.insert(table.clone(), topic)),
             None => self.messages = Some(topic),
@@ -58,9 +70,40 @@ impl Routes {
         }
     }
 
-    /// Returns whether a committed batch has written this table to the topic.
-    pub(super) fn has_written(&self, topic: &str, table: &TableName) -> bool {
-        self.owners.get(topic) == Some(table) && !self.unsaved.iter().any(|it| it.0 == topic)
+    /// Returns the owner record of a topic to which a committed batch has written this table.
+    pub(super) fn written(&self, topic: &str, table: &TableName) -> Option<&Owner> {
+        let owner = self.owners.get(topic).filter(|it| it.table == *table);
+        owner.filter(|_| !self.unwritten.contains(topic))
+    }
+
+    /// Returns the names of the tables' topics that this session has looked up.
+    pub(super) fn cached_topics(&self) -> impl Iterator<Item = &str> {
+        self.tables.values().map(|topic| topic.name.as_str())
+    }
+
+    /// Returns the table of a topic that was created again, given its current ID. Stores the ID if none is known.
+    pub(super) fn compare_id(&mut self, topic: &str, id: TopicId) -> Option<TableName> {
+        let owner = self.owners.get_mut(topic)?;
+        if owner.topic_id.is_none() {
+            self.unsaved.insert(topic.to_owned());
+        }
+        (*owner.topic_id.get_or_insert_with(|| id.clone()) != id).then(|| owner.table.clone())
+    }
+
+    pub(super) fn unsaved(&self) -> impl Iterator<Item = (&String, &Owner)> {
+        self.unsaved
+            .iter()
+            .filter_map(|topic| self.owners.get_key_value(topic))
+    }
+
+    /// Makes the next transaction store all owner records again.
+    pub(super) fn mark_unsaved(&mut self) {
+        self.unsaved = self.owners.keys().cloned().collect();
+    }
+
+    pub(super) fn mark_committed(&mut self) {
+        self.unsaved.clear();
+        self.unwritten.clear();
     }
 
     /// Reserves a topic for a table. Deleting a topic ends its reservation.
@@ -70,9 +113,9 @@ impl Routes {
         table: &TableName,
         topic_exists: bool,
     ) -> Result<(), SinkError> {
-        match self.owners.get(topic) {
+        match self.owners.get(topic).map(|it| &it.table) {
             Some(owner) if owner == table => return Ok(()),
-            Some(owner) if topic_exists || self.unsaved.iter().any(|it| it.0 == topic) => {
+            Some(owner) if topic_exists || self.unwritten.contains(topic) => {
                 let message = format!(
                     "the tables {:?}.{:?} and {:?}.{:?} both map to the topic {topic}",
                     owner.schema, owner.table, table.schema, table.table
@@ -85,10 +128,15 @@ impl Routes {
             }
             Some(_) | None => {}
         }
-        if let Some(former) = self.owners.insert(topic.to_owned(), table.clone()) {
-            self.tables.remove(&former);
+        let owner = Owner {
+            table: table.clone(),
+            topic_id: None,
+        };
+        if let Some(former) = self.owners.insert(topic.to_owned(), owner) {
+            self.tables.remove(&former.table);
         }
-        self.unsaved.push((topic.to_owned(), table.clone()));
+        self.unsaved.insert(topic.to_owned());
+        self.unwritten.insert(topic.to_owned());
         Ok(())
     }
 }

@@ -1,6 +1,10 @@
 //! An open Kafka target, which writes each batch in one transaction. All calls block.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{
+    collections::HashSet,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use pgcapture_engine::{
     checkpoint::Checkpoint,
@@ -19,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     client::{DeliveryFailure, NO_EVENT},
-    cluster::{Cluster, Topic},
+    cluster::{Cluster, Topic, TopicId, is_recreated},
     config::Config,
     errors::TOO_LARGE,
     position::{self, OWNER_KEY, STAMP_KEY},
@@ -38,6 +42,12 @@ use crate::{
 /// The most transactions for one batch. Learning a topic's size limit takes up to about 25.
 const ATTEMPTS_MAX: usize = 64;
 
+/// The shortest time between two comparisons of the IDs of all topics in use.
+const ID_CHECK_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 10 });
+
+/// The request for the IDs goes to one broker. If that broker is down, the write must continue.
+const ID_CHECK_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 30 } else { 2 });
+
 /// Each rejected event's index and reason.
 type Rejections = Vec<(usize, String)>;
 
@@ -49,6 +59,10 @@ pub(super) struct Session {
     records: Records,
     routes: Routes,
     position_topic: String,
+    position_topic_id: Option<TopicId>,
+    ids_checked_at: Instant,
+    /// The tables whose topic was created again, until the next write looks that topic up.
+    recreated: Vec<TableName>,
     position: Option<Checkpoint>,
 }
 
@@ -71,6 +85,9 @@ impl Session {
             routes: Routes::new(stored.owners),
             cluster: Some(cluster),
             position_topic,
+            position_topic_id: topic.id,
+            ids_checked_at: Instant::now(),
+            recreated: Vec::new(),
             producer,
             config,
             stop,
@@ -89,13 +106,27 @@ impl Session {
         self.producer.poll();
     }
 
-    /// Returns the batch's tables whose topic was deleted, each with the position of its first event. Call it before
+    /// Returns the tables whose topic was deleted, each with the position from which this batch writes. Call it before
     /// [`Self::write`], which creates the topics again.
     pub(super) fn deleted_topics(
         &mut self,
         batch: &Batch,
     ) -> Result<Vec<(TableName, Lsn)>, SinkError> {
-        let (mut deleted, mut seen, mut previous) = (Vec::new(), HashSet::new(), None);
+        if self.ids_checked_at.elapsed() >= ID_CHECK_INTERVAL {
+            if let Err(error) = self.compare_ids() {
+                let sink = &self.config.target.names.sink;
+                tracing::warn!(
+                    sink,
+                    "{error}; a topic that was created again is noticed at a later write"
+                );
+            }
+            self.ids_checked_at = Instant::now();
+        }
+        let recreated = self.recreated.clone();
+        let first = batch.events.first().map(|it| it.version).or(self.position);
+        let after = first.map_or(Lsn::ZERO, |it| it.lsn);
+        let mut deleted = Vec::from_iter(recreated.iter().map(|table| (table.clone(), after)));
+        let (mut seen, mut previous) = (recreated.iter().collect::<HashSet<_>>(), None);
         for event in &batch.events {
             let table = match &event.body {
                 // The repair looks the topic up again, even if it is cached.
@@ -115,15 +146,49 @@ impl Session {
                 continue;
             }
             let topic = self.config.prefix.table_topic(table);
-            if self.routes.has_written(&topic, table) && self.cluster()?.find(&topic)?.is_none() {
+            let Some(known) = self
+                .routes
+                .written(&topic, table)
+                .map(|it| it.topic_id.clone())
+            else {
+                continue;
+            };
+            let found = self.cluster()?.find(&topic)?;
+            if found.is_none_or(|it| is_recreated(known.as_ref(), it.id.as_ref())) {
                 deleted.push((table.clone(), event.version.lsn));
             }
         }
         Ok(deleted)
     }
 
+    /// Finds the topics in use that were created again. The producer continues with such a topic without an error.
+    fn compare_ids(&mut self) -> Result<(), SinkError> {
+        let topics = Vec::from_iter(self.routes.cached_topics().map(str::to_owned));
+        let names = std::iter::once(&self.position_topic).chain(&topics);
+        let names = Vec::from_iter(names.map(String::as_str));
+        let mut ids = self
+            .producer
+            .topic_ids(&names, ID_CHECK_TIMEOUT)?
+            .into_iter();
+        if let Some(id) = ids.next().flatten()
+            && self
+                .position_topic_id
+                .replace(id.clone())
+                .is_some_and(|known| known != id)
+        {
+            self.routes.mark_unsaved();
+        }
+        let ids = topics.iter().zip(ids);
+        let tables = ids.filter_map(|(name, id)| self.routes.compare_id(name, id?));
+        self.recreated = tables.collect();
+        Ok(())
+    }
+
     /// After [`WriteError::Failed`] the session must be dropped.
     pub(super) fn write(&mut self, batch: &Batch) -> Result<(), WriteError> {
+        for table in std::mem::take(&mut self.recreated) {
+            self.look_up(Some(&table))?;
+        }
         let mut previous = None;
         for event in &batch.events {
             let route = route(event);
@@ -199,7 +264,7 @@ impl Session {
             let rejected = match outcome {
                 Ok(rejected) if rejected.is_empty() => {
                     self.position = position;
-                    self.routes.unsaved.clear();
+                    self.routes.mark_committed();
                     return Ok(rejected);
                 }
                 Ok(rejected) => rejected,
@@ -266,8 +331,8 @@ impl Session {
     fn send_stamp(&mut self, position: Option<Checkpoint>) -> Result<(), Failure> {
         let stamp = to_json(&self.config.target.writer.stamp(position))?;
         let mut entries = vec![(STAMP_KEY.to_owned(), stamp)];
-        for (topic, table) in &self.routes.unsaved {
-            entries.push((format!("{OWNER_KEY}{topic}"), to_json(table)?));
+        for (topic, owner) in self.routes.unsaved() {
+            entries.push((format!("{OWNER_KEY}{topic}"), to_json(owner)?));
         }
         entries.iter().try_for_each(|(key, value)| {
             let record = Record {

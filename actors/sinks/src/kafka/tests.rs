@@ -30,6 +30,7 @@ async fn the_sink_writes_to_a_real_broker() {
         topics::a_compacted_topic_gets_no_record_without_a_key(kafka).boxed_local(),
         topics::two_tables_cannot_share_a_topic(kafka).boxed_local(),
         topics::a_deleted_topic_needs_a_resync(kafka).boxed_local(),
+        topics::a_topic_that_was_created_again_needs_a_resync(kafka).boxed_local(),
         topics::a_resync_deletes_the_keys_that_it_has_not_written(kafka).boxed_local(),
         topics::a_resync_keeps_a_row_whose_key_schema_has_changed(kafka).boxed_local(),
         limits::a_missing_topic_is_named(kafka).boxed_local(),

@@ -171,6 +171,35 @@ pub(super) async fn a_deleted_topic_needs_a_resync(kafka: &Kafka) {
     );
 }
 
+pub(super) async fn a_topic_that_was_created_again_needs_a_resync(kafka: &Kafka) {
+    let (target, topic) = (target(kafka, "again", &[]), "again.public.orders");
+    let repairs = Arc::new(RecordedRepairs::default());
+    let open = async || {
+        let opened = connector(&target)
+            .open(Arc::<RecordedRepairs>::clone(&repairs))
+            .await;
+        opened.unwrap().sink
+    };
+    let recreate = async || {
+        kafka.delete_topic(topic).await.unwrap();
+        kafka.create_topic(topic, 1, &[]).await.unwrap();
+    };
+    open().await.write(&inserts(1..=1)).await.unwrap();
+    recreate().await;
+    let mut sink = open().await;
+    for key in [2, 3] {
+        sink.write(&inserts(key..=key)).await.unwrap();
+        assert_eq!(repairs.0.lock().unwrap().len(), 1, "between two sessions");
+    }
+    recreate().await;
+    for _ in 0..2 {
+        sink.write(&batch([])).await.unwrap();
+        assert_eq!(repairs.0.lock().unwrap().len(), 2, "during a session");
+    }
+    open().await.write(&inserts(4..=4)).await.unwrap();
+    assert_eq!(repairs.0.lock().unwrap().len(), 2, "the new ID is stored");
+}
+
 pub(super) async fn a_resync_deletes_the_keys_that_it_has_not_written(kafka: &Kafka) {
     let (target, topic) = (target(kafka, "resync", &[]), "resync.public.orders");
     kafka.create_topic(topic, 7, &[]).await.unwrap();
