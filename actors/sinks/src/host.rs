@@ -1,6 +1,6 @@
 //! What the runner needs from the node.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use pgcapture_engine::{
     dump::{DumpId, TableName},
     sink::{allow::Destination, error::SinkError, progress::Progress},
 };
-use pgcapture_proto::admin::v1::TypeLayout;
+use pgcapture_proto::{admin::v1::TypeLayout, pgcapture::TableSchema};
 
 /// The node's allowlists. Also used to check a sink before it exists.
 #[async_trait]
@@ -47,6 +47,9 @@ pub trait Host: Access {
 
     /// Returns the user-defined types of the database that the source had in an incarnation.
     async fn types(&self, incarnation: u16) -> Result<Vec<TypeLayout>, SinkError>;
+
+    /// Returns the current schemas of those `tables` that are still captured.
+    async fn schemas(&self, tables: &BTreeSet<TableName>) -> Result<Vec<TableSchema>, SinkError>;
 
     /// Returns the name that a table's rows have in the stream. For a partition it can be the name of
     /// an ancestor.

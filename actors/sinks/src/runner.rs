@@ -11,6 +11,7 @@
 //! - While the gate is closed at a position, nothing at or after that position joins a batch.
 
 mod dead_letters;
+mod empty_tables;
 mod reader;
 mod resync;
 mod retry;

@@ -127,6 +127,12 @@ pub trait Sink: Send {
     /// Limits the encoded rows that later writes keep in memory. A sink that always sends its rows in
     /// requests of a limited size need not implement this.
     fn limit_output(&mut self, _bytes_max: usize) {}
+
+    /// Returns whether the sink still has to create a table whose dump has ended. It then gets a `Body::Schema` from the
+    /// source's catalog.
+    fn lacks_table(&self, _table: &TableName) -> bool {
+        false
+    }
 }
 
 #[derive(Debug, PartialEq, Eq)]

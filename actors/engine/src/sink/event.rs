@@ -56,7 +56,8 @@ pub enum Body {
     },
     /// The table's rows with a lower version no longer exist.
     Truncate(TableName),
-    /// A DDL statement left the table with this schema, which may be the one it had before.
+    /// A DDL statement left the table with this schema, which may be the one it had before. After a dump without rows, the
+    /// schema comes from the source's catalog instead.
     Schema(Arc<Table>),
     /// A resync has delivered the whole table, so its rows with a lower version no longer exist.
     /// This event can be repeated, and later changes can precede it.

@@ -141,6 +141,10 @@ impl Sink for Writer {
     fn limit_output(&mut self, bytes_max: usize) {
         self.output_bytes_max = bytes_max;
     }
+
+    fn lacks_table(&self, table: &TableName) -> bool {
+        self.catalog.get(table).is_none()
+    }
 }
 
 /// Returns the indexes of each table's row events.

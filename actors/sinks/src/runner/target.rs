@@ -18,12 +18,13 @@ use pgcapture_engine::{
         event::{Batch, Body, DeadLetter, Event},
         progress::{ONLY_DUMP_ROWS, Progress, last_change},
         request::Request,
+        retry::GiveUp,
         table::Table,
     },
 };
 use tokio::{sync::watch, time::Instant};
 
-use super::{dead_letters, retry::Retry, status::Status};
+use super::{dead_letters, empty_tables, retry::Retry, status::Status};
 use crate::{
     definition::Definition,
     host::Host,
@@ -107,27 +108,6 @@ impl Repairs for NoRepairs {
 
     fn is_pending(&self, _: &TableName, _: &str) -> bool {
         false
-    }
-}
-
-/// When a failed write returns its error instead of retrying.
-#[derive(Clone, Copy)]
-enum GiveUp {
-    Never,
-    /// A new batch would repeat the events that the target has already taken.
-    UnlessProgressed,
-    Always,
-}
-
-impl GiveUp {
-    /// Only a new session can continue from the position of another instance.
-    fn applies_to(self, error: &SinkError) -> bool {
-        is_fenced(error)
-            || match self {
-                Self::Never => false,
-                Self::UnlessProgressed => !error.has_progressed,
-                Self::Always => true,
-            }
     }
 }
 
@@ -257,15 +237,31 @@ impl TargetWriter {
         if ends.is_empty() {
             return Ok(None);
         }
-        let mut work = Work::default();
-        work.batch.events = ends;
-        match self.write_work(work, retry, GiveUp::Always).await {
-            Err(error) if error.is_retryable() && !is_fenced(&error) => {
+        match self.end_dump(ends, retry).await {
+            Err(error) if error.is_retryable() && !error.is_fenced() => {
                 self.sink = None;
                 Ok(Some(error))
             }
             result => result.map(|()| None),
         }
+    }
+
+    /// Writes the ends, and then creates the tables that the dump's rows have not created.
+    async fn end_dump(&mut self, mut ends: Vec<Event>, retry: &mut Retry) -> Result<(), SinkError> {
+        self.write_once(ends.clone(), retry).await?;
+        ends.retain(|end| {
+            let opened = self.sink.as_ref().zip(end.table());
+            opened.is_some_and(|(sink, table)| sink.lacks_table(table))
+        });
+        let schemas = empty_tables::schema_events(&self.definition, self.host.as_ref(), &ends);
+        let schemas = schemas.await?;
+        self.write_once(schemas, retry).await
+    }
+
+    async fn write_once(&mut self, events: Vec<Event>, retry: &mut Retry) -> Result<(), SinkError> {
+        let mut work = Work::default();
+        work.batch.events = events;
+        self.write_work(work, retry, GiveUp::Always).await
     }
 
     /// Makes all of `work` durable.
@@ -473,10 +469,6 @@ impl TargetWriter {
             retry.wait(error).await?;
         }
     }
-}
-
-fn is_fenced(error: &SinkError) -> bool {
-    error.code.code == sink::FENCED.code
 }
 
 fn overtaken() -> SinkError {

@@ -1,7 +1,7 @@
 //! Tests of the runner's retries and acknowledgements, with a scripted target and session.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Mutex,
 };
 
@@ -256,6 +256,10 @@ impl Host for Shared {
 
     async fn types(&self, _: u16) -> Result<Vec<TypeLayout>, SinkError> {
         Ok(Vec::new())
+    }
+
+    async fn schemas(&self, _: &BTreeSet<TableName>) -> Result<Vec<TableSchema>, SinkError> {
+        unreachable!("the target lacks no table")
     }
 
     async fn published_name(&self, table: &TableName) -> Result<TableName, SinkError> {

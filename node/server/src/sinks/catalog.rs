@@ -29,7 +29,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
     pub(super) captured: Vec<TableName>,
-    /// The schemas of the tables that the sink selects, without the columns in `unpublished`.
+    /// The schemas of the selected tables, without the columns in `unpublished`.
     pub(super) schemas: Vec<TableSchema>,
     /// The generated columns of these tables that the stream lacks.
     pub(super) unpublished: Vec<(TableName, String)>,
@@ -44,12 +44,12 @@ pub(super) struct Catalog {
 pub(super) async fn read(
     sources: &Sources,
     source: &Source,
-    rules: &Rules,
+    selects: impl Fn(&TableName) -> bool + Send + Sync,
 ) -> Result<Catalog, SourceError> {
     bounded(async {
         let mut connection = connect(sources, source).await?;
         let captured = catalog::published_names(&mut connection, &source.publication).await?;
-        let selected = captured.iter().filter(|table| rules.selects(table));
+        let selected = captured.iter().filter(|table| selects(table));
         let selected: Vec<_> = selected.cloned().collect();
         let ddl = ddl_capture(&mut connection, &source.publication).await?;
         let types = user_types(&mut connection).await?;

@@ -73,7 +73,7 @@ pub(super) async fn check(services: &Services, stored: &StoredSink, options: &Op
     let (source, rules) = (&stored.source, &definition.settings.rules);
     let mut catalog = Catalog::default();
     if source.has_database() {
-        match catalog::read(&services.sources, source, rules).await {
+        match catalog::read(&services.sources, source, |it| rules.selects(it)).await {
             Ok(read) => {
                 checked.checks.extend(check_source(source, rules, &read));
                 checked.names = Some(SourceNames {

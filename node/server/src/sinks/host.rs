@@ -16,6 +16,7 @@ use pgcapture_actors::{
     causes::with_causes,
     dump::{DumpRequest, TableRequest},
     gateway::{CaptureError, LocalSession},
+    log::{LogError, routed::UNREACHABLE_TIMEOUT},
 };
 use pgcapture_cluster::{owners::OwnerGuard, resolver::uri_of};
 use pgcapture_engine::{
@@ -32,7 +33,10 @@ use pgcapture_engine::{
     },
     tables::pattern::literal,
 };
-use pgcapture_proto::{admin::v1::TypeLayout, pgcapture::CaptureInit};
+use pgcapture_proto::{
+    admin::v1::TypeLayout,
+    pgcapture::{CaptureInit, TableSchema},
+};
 use pgcapture_sinks::host::{Access, Host, Subscription};
 use tokio::time::timeout;
 
@@ -83,7 +87,11 @@ fn session_error(error: &CaptureError) -> SinkError {
         );
         return SinkError::new(&sink::NO_STREAM, message);
     }
-    no_stream(failure(error.error_code(), with_causes(error)))
+    let mut quoted = no_stream(failure(error.error_code(), with_causes(error)));
+    if matches!(error, CaptureError::Log(LogError::Unreachable { .. })) {
+        quoted.detection_time = UNREACHABLE_TIMEOUT;
+    }
+    quoted
 }
 
 /// Fails for an instance that is about to be stopped, so that it does not disturb its successor.
@@ -228,6 +236,13 @@ impl Host for NodeHost {
     async fn types(&self, incarnation: u16) -> Result<Vec<TypeLayout>, SinkError> {
         let types = catalog::types(&self.services.metadata, &self.sink.source, incarnation);
         types.await.map_err(no_stream)
+    }
+
+    async fn schemas(&self, tables: &BTreeSet<TableName>) -> Result<Vec<TableSchema>, SinkError> {
+        let read = catalog::read(&self.services.sources, &self.sink.source, |it| {
+            tables.contains(it)
+        });
+        Ok(read.await.map_err(no_stream)?.schemas)
     }
 
     async fn published_name(&self, table: &TableName) -> Result<TableName, SinkError> {

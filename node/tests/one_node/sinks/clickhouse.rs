@@ -125,3 +125,33 @@ async fn clickhouse_follows_changed_types_of_an_idle_table() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dump_creates_the_views_of_tables_without_rows() -> Result<()> {
+    if !ClickHouse::available()? {
+        return Ok(());
+    }
+    let schema = "CREATE TYPE mood AS ENUM ('sad'); \
+         CREATE TABLE t (id int PRIMARY KEY, v mood, secret text, g int GENERATED ALWAYS AS (id) STORED); \
+         CREATE TABLE filtered (id int PRIMARY KEY); INSERT INTO filtered VALUES (1)";
+    let (clickhouse, it) = tokio::try_join!(ClickHouse::start(), SinkFixture::start(schema))?;
+    let (url, password) = (clickhouse.url("shop"), it.secret("olap", PASSWORD)?);
+    let add = format!(
+        "sink add olap --to {url} --password {password} --option flush_interval=100ms --dump \
+         --exclude-columns public.t.secret --filter 'public.filtered: id > 1'"
+    );
+    it.node.run(&add).await?;
+    let columns = "SELECT table, name FROM system.columns \
+         WHERE database = 'shop' AND table IN ('filtered', 't') ORDER BY table, position";
+    let read = async || clickhouse.query(columns).await;
+    it.until_equal("VALUES ('filtered', 'id'), ('t', 'id'), ('t', 'v')", read)
+        .await?;
+
+    let migration = "INSERT INTO t VALUES (1, 'sad', 'x'); ALTER TABLE t RENAME v TO w";
+    it.server.sql(migration).await?;
+    let read = async || clickhouse.query("SELECT id, w FROM shop.t").await;
+    it.until_equal("SELECT id, w FROM t", read).await?;
+    until_settled(&it.node, "olap").await?;
+    assert_eq!(it.node.rows("dump ls").await?.len(), 1, "{}", it.node.log());
+    Ok(())
+}
