@@ -46,8 +46,25 @@ pub(super) const ROLES_VERSION: &str = include_str!("ddl/roles_version.sql");
 /// The body of a `DO` block, run before replayed statements and at the end of the initial copy.
 pub(super) const NOT_NULL_NAMES: &str = include_str!("ddl/not_null_names.sql");
 
-/// The block with which each script below locks our tables.
-const LOCK_TABLES: &str = include_str!("ddl/lock.sql");
+/// Selects the statement that locks our tables. Event triggers lock them in varying orders.
+const LOCK_TABLES: &str =
+    "SELECT 'LOCK TABLE ' || string_agg(c.oid::regclass::text, ', ' ORDER BY relname DESC)
+        FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+        WHERE nspname = 'pgcapture' AND relname IN ('ddl_state', 'ddl_patterns', 'ddl_logs')";
+
+/// Replaces a script's placeholders for locking our tables and for dropping the event triggers.
+fn with_shared_blocks(script: &str) -> String {
+    let lock = format!(
+        "DO $do$\n{}$do$;",
+        super::lock_waits::lock_block(LOCK_TABLES)
+    );
+    script
+        .replace(
+            "/* drop_triggers.sql */",
+            include_str!("ddl/drop_triggers.sql").trim_end(),
+        )
+        .replace("/* lock */", &lock)
+}
 
 /// The script that installs DDL capture, or upgrades an older version, in one transaction.
 pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
@@ -67,9 +84,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
         include_str!("ddl/access.sql"),
         include_str!("ddl/triggers.sql"),
     ];
-    parts
-        .join("\n")
-        .replace("/* lock.sql */", LOCK_TABLES.trim_end())
+    with_shared_blocks(&parts.join("\n"))
         .replace("/* facts.sql */", FACTS.trim_end())
         .replace("/* schemas.sql */", SCHEMAS.trim_end())
         .replace("/* defaults.sql */", DEFAULTS.trim_end())
@@ -87,8 +102,7 @@ const VERSION: u32 = 19;
 
 /// The scripts that remove DDL capture. Each must run in its own transaction.
 pub static REMOVE: LazyLock<[String; 2]> = LazyLock::new(|| {
-    [include_str!("ddl/stop.sql"), include_str!("ddl/remove.sql")]
-        .map(|script| script.replace("/* lock.sql */", LOCK_TABLES.trim_end()))
+    [include_str!("ddl/stop.sql"), include_str!("ddl/remove.sql")].map(with_shared_blocks)
 });
 
 /// Creates the Go implementation's extension, which records DDL instead of the event triggers.

@@ -20,6 +20,12 @@ const LONG_ATTEMPT_INTERVAL: u32 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 const RETRY_TIME_MAX: Duration = Duration::from_secs(600);
 
+/// Returns the body of a `DO` block that takes locks in short attempts, for a transaction that must keep them. `command` is an
+/// expression or a query for the `LOCK` statement. If it is NULL, nothing is locked.
+pub(super) fn lock_block(command: &str) -> String {
+    include_str!("lock_waits.sql").replace("/* command */", command)
+}
+
 /// Runs `sql` as one transaction. While a table is locked, it releases its own locks and tries again.
 ///
 /// # Errors

@@ -26,7 +26,8 @@ const RELATIONS: &str = "SELECT nspname AS schema, relname AS name, relkind = 'S
 
 const EXTENSIONS: &str = "SELECT extname FROM pg_extension WHERE extname <> 'pgcapture'";
 
-/// The beginning of the error that lists the owners of which the replica's role is not a member.
+/// The beginning of the error that lists the owners of which the replica's role is not a member. Callers match this text,
+/// because the error shares its released code with other causes.
 pub const LACKS_MEMBERSHIP: &str = "the replica's role must be a superuser, or a member of";
 
 const EXTENSION_SCHEMAS: &str =

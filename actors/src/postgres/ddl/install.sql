@@ -31,18 +31,12 @@ BEGIN
 END
 $do$;
 
-/* lock.sql */
+/* drop_triggers.sql */
 
 DO $do$
 DECLARE
     found_name text;
 BEGIN
-    FOR found_name IN SELECT evtname FROM pg_event_trigger JOIN pg_proc f ON f.oid = evtfoid
-        WHERE pronamespace = to_regnamespace('pgcapture')
-        AND proname IN ('note_caller', 'before_ddl', 'record_ddl', 'watch_tables')
-    LOOP
-        EXECUTE format('DROP EVENT TRIGGER %I', found_name);
-    END LOOP;
     IF to_regnamespace('pgcapture') IS NULL THEN
         CREATE SCHEMA pgcapture;
         -- Default privileges may allow other roles to create functions beside ours.

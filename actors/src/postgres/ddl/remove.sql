@@ -19,7 +19,7 @@ BEGIN
 END
 $do$;
 
-/* lock.sql */
+/* lock */
 
 DO $do$
 DECLARE

@@ -23,7 +23,10 @@ use super::{
     session::{IDENTITY, check_history, identity, unreachable},
     source_catalog::is_recorded,
 };
-use crate::postgres::{Connection, PgError, Row, catalog::is_key};
+use crate::postgres::{
+    Connection, PgError, Row,
+    catalog::{is_key, with_partitions},
+};
 
 /// How often to check whether a replica has a current copy of the source's catalog.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -305,15 +308,18 @@ impl<'a> Catalog<'a> {
             }
         }
         let publication = self.options.publication.clone();
-        let sql = "SELECT n.nspname, c.relname, c.relkind, c.relpersistence, c.relkind = 'p' AND NOT EXISTS \
-             (SELECT FROM pg_partition_tree(c.oid) WHERE isleaf) AS has_no_partitions \
+        let tree = with_partitions("SELECT c.oid");
+        let sql = format!(
+            "SELECT n.nspname, c.relname, c.relkind, c.relpersistence, c.relkind = 'p' AND NOT EXISTS \
+             (SELECT FROM pg_class leaf WHERE leaf.relkind <> 'p' AND leaf.oid IN ({tree})) AS has_no_partitions \
              FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
              WHERE c.relname = ANY ($1::name[]) \
              OR (n.nspname, c.relname) IN (SELECT * FROM unnest($2::name[], $3::name[])) \
-             ORDER BY c.relkind = 'r' DESC, n.oid LIMIT 1";
+             ORDER BY c.relkind = 'r' DESC, n.oid LIMIT 1"
+        );
         let row = self
             .connection
-            .query_opt(sql, &[&unqualified, &schemas, &tables])
+            .query_opt(&sql, &[&unqualified, &schemas, &tables])
             .await?;
         let Some(row) = row else {
             let table = missing_name(pattern);

@@ -18,6 +18,7 @@ use pgcapture_engine::{
 use crate::postgres::{
     PgError, Row,
     catalog::{is_key, publication_tables},
+    lock_waits::lock_block,
     quote_ident, quote_literal,
 };
 
@@ -248,15 +249,7 @@ impl<'a> Relation<'a> {
         if !self.only.is_empty() {
             return lock;
         }
-        let block = format!(
-            "DECLARE session_timeout text := current_setting('lock_timeout'); \
-             deadline timestamptz := clock_timestamp() + session_timeout::interval; \
-             BEGIN SET LOCAL lock_timeout = '100ms'; \
-             LOOP BEGIN {lock}; EXIT; EXCEPTION WHEN lock_not_available THEN \
-              IF clock_timestamp() > deadline THEN RAISE; END IF; PERFORM pg_sleep(0.05); END; END LOOP; \
-             PERFORM set_config('lock_timeout', session_timeout, true); END"
-        );
-        format!("DO {}", quote_literal(&block))
+        format!("DO {}", quote_literal(&lock_block(&quote_literal(&lock))))
     }
 
     fn row_hash(&self) -> String {
