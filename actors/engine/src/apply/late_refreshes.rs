@@ -33,7 +33,7 @@ impl LateRefreshes {
             // The switchover has already reported a view that it failed to populate.
             if copy.is_populated != view.is_populated && was_populated != Some(view.is_populated) {
                 late.differing.push(name.clone());
-            } else if copy.is_populated && was_populated.is_some() {
+            } else if copy.is_populated {
                 late.outdated.push(name.clone());
             }
         }
@@ -59,7 +59,8 @@ mod tests {
             (Some((1, true)), (2, true), true, (0, 1)),
             (Some((1, false)), (2, true), false, (1, 0)),
             (Some((1, true)), (2, false), true, (1, 0)),
-            (None, (2, true), true, (0, 0)),
+            // A new or renamed view may have been refreshed too.
+            (None, (2, true), true, (0, 1)),
             (None, (2, true), false, (1, 0)),
         ] {
             let replica = views(Some((9, is_copy_populated)));

@@ -66,6 +66,18 @@ const CONFLICT_ATTEMPTS_MAX: u32 = 5;
 
 pub(super) const TABLE_LOCKED: &str = "a long-running transaction holds a lock on the table";
 
+/// How often a list of statements is generated, if tables are renamed or dropped while it runs.
+const ALTER_ROUNDS_MAX: usize = 10;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Altered {
+    Done,
+    /// The application has dropped or renamed the table meanwhile.
+    Missing,
+    /// Every attempt to lock the table has timed out.
+    Locked,
+}
+
 /// A session in one database. Its calls have no timeout, so the caller must apply one.
 #[derive(Debug)]
 pub struct Database {
@@ -207,7 +219,8 @@ impl Database {
     }
 
     /// Runs the statements that a query generates, each in its own transaction. A session that
-    /// locks one table and waits for another could deadlock with the application.
+    /// locks one table and waits for another could deadlock with the application. The query must skip the tables that are
+    /// done, because it runs again if a table was renamed or dropped meanwhile.
     pub(super) async fn alter_each(&mut self, statements: &str) -> Result<(), PgError> {
         self.alter_each_with("", statements, &[]).await
     }
@@ -220,33 +233,45 @@ impl Database {
         parameters: &[&dyn Parameter],
     ) -> Result<(), PgError> {
         let mute = self.mute().await?;
-        for statement in self.column(statements, parameters).await? {
-            let sql = format!("{settings}{}", mute.around(&statement));
-            if !self.try_alter(&sql).await? {
-                let what = format!("{TABLE_LOCKED}: {statement}");
-                return Err(PgError::check(&codes::ABORTED, what));
+        for _ in 0..ALTER_ROUNDS_MAX {
+            let mut is_outdated = false;
+            for statement in self.column(statements, parameters).await? {
+                let sql = format!("{settings}{}", mute.around(&statement));
+                match self.try_alter(&sql).await? {
+                    Altered::Done => {}
+                    Altered::Missing => is_outdated = true,
+                    Altered::Locked => {
+                        let what = format!("{TABLE_LOCKED}: {statement}");
+                        return Err(PgError::check(&codes::ABORTED, what));
+                    }
+                }
+            }
+            if !is_outdated {
+                return Ok(());
             }
         }
-        Ok(())
+        Err(PgError::check(
+            &codes::ABORTED,
+            "the application keeps dropping or renaming tables",
+        ))
     }
 
-    /// Alters one table in one transaction. Returns false if every attempt to lock the table has timed out.
-    pub(super) async fn try_alter(&mut self, sql: &str) -> Result<bool, PgError> {
+    /// Alters one table in one transaction.
+    pub(super) async fn try_alter(&mut self, sql: &str) -> Result<Altered, PgError> {
         for wait in LOCK_TIMEOUTS_MS {
             let limited = format!(
                 "SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = {wait}; {sql}"
             );
             match self.run_repeating(&limited).await {
-                Ok(()) => return Ok(true),
-                // The application has dropped the table meanwhile.
-                Err(error) if error.has_sqlstate("42P01") => return Ok(true),
+                Ok(()) => return Ok(Altered::Done),
+                Err(error) if error.has_sqlstate("42P01") => return Ok(Altered::Missing),
                 Err(error) if error.is_lock_conflict() => {
                     sleep(Duration::from_millis(wait)).await;
                 }
                 Err(error) => return Err(error),
             }
         }
-        Ok(false)
+        Ok(Altered::Locked)
     }
 
     /// Creates the `pgcapture` schema with the position table, then runs `ddl` and `insert` in the

@@ -2,7 +2,7 @@
 
 use pgcapture_engine::apply::schema::foreign_keys::{Correction, corrections};
 
-use super::database::{Database, TABLE_LOCKED};
+use super::database::{Altered, Database, TABLE_LOCKED};
 use crate::postgres::{PgError, schema::key_triggers};
 
 impl Database {
@@ -17,8 +17,11 @@ impl Database {
         for Correction { table, keys, sql } in corrections(&wanted, &actual) {
             let sql = self.mute().await?.around(&sql);
             let outcome = match self.try_alter(&sql).await {
-                Ok(true) => "were reordered, which ALTER COLUMN … TYPE can undo".to_owned(),
-                Ok(false) => format!("cannot be reordered ({TABLE_LOCKED})"),
+                Ok(Altered::Missing) => continue,
+                Ok(Altered::Done) => {
+                    "were reordered, which ALTER COLUMN … TYPE can undo".to_owned()
+                }
+                Ok(Altered::Locked) => format!("cannot be reordered ({TABLE_LOCKED})"),
                 Err(PgError::Server(error)) => format!("cannot be reordered ({error})"),
                 Err(error) => return Err(error),
             };

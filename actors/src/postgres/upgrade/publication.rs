@@ -18,6 +18,8 @@ use crate::postgres::{
 pub struct Capture {
     /// The statement that recreates the source's publication.
     statement: String,
+    /// The OIDs of its tables and schemas. The replica's publication loses an object that is recreated under the same name.
+    members: String,
     has_generated: bool,
     has_ddl: bool,
     uncaptured: Inventory,
@@ -30,13 +32,18 @@ impl Database {
         let sql = publication_sql(version, publication);
         // A simple query, so that `SET LOCAL` shares the query's implicit transaction.
         let rows = self.connection.simple_query(&sql).await?;
-        let (statement, has_generated): (String, bool) = match rows.first() {
-            Some(row) => (row.get("statement")?, row.get("has_generated")?),
-            None => (String::new(), false),
+        let (statement, members, has_generated): (String, String, bool) = match rows.first() {
+            Some(row) => (
+                row.get("statement")?,
+                row.get("members")?,
+                row.get("has_generated")?,
+            ),
+            None => Default::default(),
         };
         let recorded = ddl::ddl_capture(&mut self.connection, publication).await?;
         Ok(Capture {
             statement,
+            members,
             has_generated,
             has_ddl: recorded.captured_by() != DdlRecorder::Disabled,
             uncaptured: self
@@ -124,6 +131,10 @@ fn publication_sql(version: u32, publication: &str) -> String {
              FROM pg_publication_namespace, CAST(pnnspid::regnamespace AS text) name WHERE pnpubid = p.oid)",
         ),
     };
+    let schema_oids = match version {
+        ..150_000 => "NULL",
+        _ => "ARRAY(SELECT pnnspid FROM pg_publication_namespace WHERE pnpubid = p.oid ORDER BY 1)",
+    };
     format!(
         "{PORTABLE_TEXT}; SET LOCAL quote_all_identifiers = on; \
          SELECT concat('CREATE PUBLICATION ', quote_ident(pubname), ' FOR ' || CASE \
@@ -132,10 +143,11 @@ fn publication_sql(version: u32, publication: &str) -> String {
          format(' WITH (publish = %L, publish_via_partition_root = %s)', concat_ws(', ', \
          CASE WHEN pubinsert THEN 'insert' END, CASE WHEN pubupdate THEN 'update' END, \
          CASE WHEN pubdelete THEN 'delete' END, CASE WHEN pubtruncate THEN 'truncate' END), pubviaroot::text)) AS statement, \
-         (to_jsonb(p)->>'pubgencols' = 's') IS TRUE AS has_generated \
+         (to_jsonb(p)->>'pubgencols' = 's') IS TRUE AS has_generated, concat(table_oids, {schema_oids}) AS members \
          FROM pg_publication p, LATERAL (SELECT 'TABLE ' || string_agg(concat('ONLY ', prrelid::regclass, {filters}), \
-         ', ' ORDER BY prrelid::regclass::text COLLATE \"C\") FROM (SELECT DISTINCT ON (prrelid) * FROM pg_publication_rel \
-         WHERE prpubid IN ({}) ORDER BY prrelid, prpubid DESC) members) t (tables) \
+         ', ' ORDER BY prrelid::regclass::text COLLATE \"C\"), array_agg(prrelid ORDER BY prrelid) \
+         FROM (SELECT DISTINCT ON (prrelid) * FROM pg_publication_rel \
+         WHERE prpubid IN ({}) ORDER BY prrelid, prpubid DESC) members) t (tables, table_oids) \
          WHERE pubname = {}",
         catalog::with_spares(&quote_literal(publication)),
         quote_literal(publication)

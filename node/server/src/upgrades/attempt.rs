@@ -103,8 +103,8 @@ impl Run {
             // Preparing has changed both catalogs. After this comparison, the check during the
             // fence usually needs only their fingerprints.
             self.compare_live_schemas(&mut sides, options).await?;
-            self.recheck_globals(&mut sides).await?;
-            self.catch_up(&mut sides, limit).await
+            self.catch_up(&mut sides, limit).await?;
+            self.recheck_globals(&mut sides).await
         });
         journal.step("catch up", catch_up).await?;
 
@@ -366,7 +366,6 @@ impl Run {
         journal.step("check the schemas again", schemas).await?;
         self.recheck_views(sides).await?;
         let Sides { pair, from, to, .. } = sides;
-        check_same_capture(from, &pair.source.publication, capture).await?;
         check_no_bypass(from).await?;
         check_no_bypass(to).await?;
         let sequences = copy_sequences(from.connection(), to.connection());
@@ -376,6 +375,8 @@ impl Run {
             to.create_slot(&pair.source.slot).await
         };
         let slot_lsn = journal.step("set up replication back", reverse).await?;
+        // This follows every wait, because the fence does not keep large objects from being created.
+        check_same_capture(from, &pair.source.publication, capture).await?;
         // Do this last, because it cannot be undone.
         if self.switchover.kind != SwitchoverKind::Rehearsal
             && let Some((console, planned)) = &mut console

@@ -63,12 +63,13 @@ fn report(plan: &mut SourcePlan, findings: TrialFindings, options: StartOptions)
         missing_privileges,
         differences,
     } = findings;
+    let is_compared = differences.is_ok();
     let mut differences = differences.unwrap_or_else(|error| {
         plan.warn(&TRIAL_INCOMPLETE, incomplete(&with_causes(&error)));
         Vec::new()
     });
     differences.retain(|it| it.would_stop_cutover(options.is_partial));
-    if missing_privileges.is_empty() && differences.is_empty() {
+    if is_compared && missing_privileges.is_empty() && differences.is_empty() {
         plan.note("the new database accepted the schema in a trial restore");
     }
     if !missing_privileges.is_empty() {

@@ -1,8 +1,8 @@
 //! The administrator's other work beside a switchover.
 
-use pgcapture_harness::{Result, Server};
+use pgcapture_harness::{Result, Server, Session};
 
-use super::{LONG_DOWNTIME, TICKET, upgraded};
+use super::{LONG_DOWNTIME, TICKET, block_switchover, upgraded};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refreshes_and_role_changes_after_the_first_checks_are_reported() -> Result<()> {
@@ -35,6 +35,36 @@ async fn refreshes_and_role_changes_after_the_first_checks_are_reported() -> Res
         node.run(&format!("upgrade status shop --until done # {outcome}"))
             .await?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_change_that_the_new_source_would_lack_aborts_the_cutover() -> Result<()> {
+    const TABLE: &str = "CREATE TABLE rebuilt (id int PRIMARY KEY)";
+    const IS_BLOCKED: &str = "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND \
+         (relation = 'pg_db_role_setting'::regclass OR locktype = 'transactionid'))";
+    let (harness, new) = upgraded().await?;
+    let (node, old) = (&harness.node, &harness.server);
+    old.sql(TABLE).await?;
+    let abort = async |holder, blocked: &Server, change: &str| {
+        let cutover = node.start(&format!("upgrade cutover shop --no-verify {LONG_DOWNTIME}"))?;
+        blocked.until(IS_BLOCKED, "t").await?;
+        old.sql(change).await?;
+        drop::<Session>(holder);
+        cutover.until_output("dropped or published").await?;
+        node.run("upgrade status shop --until done # aborted … PGC-U08")
+            .await
+    };
+    // The fence waits for this lock.
+    let holder = old.session("template1").await?;
+    holder
+        .sql("BEGIN; LOCK pg_db_role_setting IN SHARE MODE")
+        .await?;
+    abort(holder, old, &format!("DROP TABLE rebuilt; {TABLE}")).await?;
+
+    let large_object = "BEGIN READ WRITE; SELECT lo_create(0); COMMIT";
+    abort(block_switchover(&new).await?, &new, large_object).await?;
+    assert_eq!(old.value(TICKET).await?, "1");
     Ok(())
 }
 
