@@ -36,6 +36,20 @@ async fn a_migration_is_not_the_victim_of_a_deadlock_with_source_add() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn source_add_can_be_repeated_after_a_table_was_dropped_while_it_waited() -> Result<()> {
+    let Harness { server, node, .. } = &with_tables(TABLES).await?;
+    let migration = server.session("postgres").await?;
+    migration.sql("BEGIN; LOCK b").await?;
+    let migrate = async {
+        until_waiting_for(server, "b").await?;
+        migration.sql("DROP TABLE b; COMMIT").await
+    };
+    let add = "source add shop --url $URL # 3: dropped or renamed … run the command again";
+    tokio::try_join!(node.run(add), migrate)?;
+    node.run("source add shop --url $URL").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn ddl_works_while_its_capture_is_installed_again_or_removed() -> Result<()> {
     let harness = with_tables(TABLES).await?;
     let Harness { server, node, .. } = &harness;

@@ -60,7 +60,7 @@ pub(super) async fn create(
                     tracing::warn!(%error, "cannot clean up the replication set that a failed setup may have \
                          created");
                 }
-                error.into()
+                setup_error(error)
             }
             None => {
                 made.slot = plan.creates_slot.then_some(&definition.slot);
@@ -83,6 +83,18 @@ pub(super) async fn create(
 
 pub(super) const DUPLICATE_OBJECT: &str = "42710";
 const UNIQUE_VIOLATION: &str = "23505";
+const UNDEFINED_TABLE: &str = "42P01";
+
+fn setup_error(error: PgError) -> SourceError {
+    if !error.has_sqlstate(UNDEFINED_TABLE) {
+        return error.into();
+    }
+    SourceError::Checks {
+        error_code: error.error_code(),
+        text: format!("a table was dropped or renamed during the setup: {error}"),
+        next: "run the command again".to_owned(),
+    }
+}
 
 /// Returns whether a concurrent setup has created the publication. Cleaning up would then drop the
 /// objects of that setup.
