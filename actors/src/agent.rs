@@ -17,6 +17,10 @@ pub(crate) mod free_slot;
 
 mod history;
 
+mod follow_history;
+
+mod reading;
+
 mod confirmer;
 
 mod slot_watch;
@@ -221,6 +225,7 @@ async fn run(parts: Arc<PipelineParts>) {
             () = pause_for(pause) => {}
         }
     }
+    reading::record_stopped(&parts).await;
     parts
         .status
         .send_modify(|status| status.state = AgentState::Stopped);

@@ -22,6 +22,7 @@ mod cluster {
     mod log_moves;
     mod member_metrics;
     mod missing_ranges;
+    mod postgres_failover;
     mod publication;
     mod recover;
     mod reopen;

@@ -20,6 +20,7 @@ mod replica;
 mod follower;
 
 mod origin_database;
+mod readers;
 mod switch_report;
 mod unfencing;
 mod unverified;
@@ -85,6 +86,7 @@ pub use self::{
         PROTOCOL_PULSAR_LOG, PROTOCOL_READER_MODE, PROTOCOL_SERVER_HISTORY,
         PROTOCOL_SPARE_PUBLICATIONS, PROTOCOL_STATE_TOPIC, VersionRange, next_protocol,
     },
+    readers::Reading,
     record::{SourceRecord, protocol_for_log},
     rejection::{NODES_MAX, Rejection, SOURCES_MAX},
     replica::{

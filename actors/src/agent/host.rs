@@ -9,10 +9,13 @@ use std::fmt::Debug;
 use async_trait::async_trait;
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
-    cluster::{CutoverPoint, ForcedAdvance, Gap},
+    cluster::{CutoverPoint, ForcedAdvance, Gap, Reading},
     codes::{self, ErrorCode},
     lsn::Lsn,
-    slot::{confirm::Origin, history::History},
+    slot::{
+        confirm::Origin,
+        history::{DeliveryBound, History},
+    },
     tables::coverage::TableSpec,
 };
 
@@ -156,6 +159,21 @@ pub trait AgentHost: Debug + Send + Sync {
     /// After an error, the agent reads nothing new until the history is stored.
     async fn save_history(&self, _: Epoch, _: &History) -> Result<bool, HostError> {
         Ok(false)
+    }
+
+    /// Returns how far other nodes may have delivered the source. Without `has_log`, the result includes this node. It must be
+    /// at least as recent as the agent's epoch.
+    fn delivery_bound(&self, _has_log: bool) -> DeliveryBound {
+        DeliveryBound::default()
+    }
+
+    /// Commits what this node does with the slot, unless that is already committed or the host cannot store it.
+    ///
+    /// # Errors
+    ///
+    /// After an error, the agent continues. It tries again while it reads.
+    async fn record_reading(&self, _: Reading) -> Result<(), HostError> {
+        Ok(())
     }
 
     /// Commits a missing range: other nodes may hold the changes that the gap entry at `until`

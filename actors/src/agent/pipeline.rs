@@ -254,6 +254,7 @@ async fn read(
         server_probe: parts.host.probes().of(&started.config),
         publication_oid: started.taken.publication_oid,
         is_publication_saved: started.taken.is_publication_saved,
+        connected_at: started.taken.server_end_lsn,
         history: started.taken.history.clone(),
         is_history_saved: started.taken.is_history_saved,
     };

@@ -32,6 +32,7 @@ use super::{
     lost::{GUARD_REASON, Lost},
     parts::PipelineParts,
     probes::ServerProbe,
+    reading,
     spec::Durability,
     warnings,
 };
@@ -70,6 +71,8 @@ pub(super) struct SlotWatch {
     pub(super) publication_oid: u32,
     /// Whether `publication_oid` is committed to the cluster state.
     pub(super) is_publication_saved: bool,
+    /// The end of the server's WAL when reading began.
+    pub(super) connected_at: Lsn,
     /// The history of the server that is being read.
     pub(super) history: History,
     /// Whether `history` is committed to the cluster state.
@@ -139,6 +142,7 @@ impl SlotWatch {
         };
         let retained = slot.retained_bytes;
         let server_end = self.history.position_of_end(found.flush_lsn);
+        reading::record_active(&self.parts, Some(slot), self.connected_at, server_end).await;
         self.parts.status.send_modify(|status| {
             status.wal_retained_bytes = retained;
             status.server_end_lsn = status.server_end_lsn.max(server_end);

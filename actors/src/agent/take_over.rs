@@ -15,41 +15,38 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use pgcapture_engine::{
-    cluster::{self, ForcedAdvance},
-    codes::{ErrorCode, source as codes},
-    decode::{
-        decoder::{DIVERGED, divergence_gap},
-        plugin::Plugin,
-    },
+    cluster::ForcedAdvance,
+    codes::source as codes,
+    decode::{decoder::divergence_gap, plugin::Plugin},
     log::batch::{Batch, BatchBuilder, EntryKind},
     lsn::Lsn,
     slot::{
         confirm::{self, LogStart, Origin, SlotPositions},
-        history::{Branch, History, HistoryMatch},
+        history::History,
     },
 };
 use pgcapture_proto::pgcapture as wire;
 use prost::Message as _;
 use tokio::time::{Instant, sleep};
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use super::{
     error::AgentError,
+    follow_history::HistoryCheck,
     free_slot,
     gap::{self, Gap},
-    history::{Comparison, identify},
     host::SlotContext,
     lost::{GapRecovery, Lost, declare_forced_advance, declare_open},
     parts::PipelineParts,
+    reading,
     skip::skip_undecodable,
     slot_position::find_position,
     spec::Durability,
 };
 use crate::{
-    clock,
     decoder::slot_reader::PreparedWalsender,
     failpoint,
-    log::{LogError, Start, Tail},
+    log::Tail,
     postgres::{
         Config, Connection, PgError,
         catalog::{self, SlotState, SourceProbe, Standbys},
@@ -191,7 +188,10 @@ impl TakeOver<'_> {
         // Commit the publication only after any gap for a replaced publication is handled.
         // Otherwise a crash in between would skip that gap silently.
         let is_publication_saved = self.save_publication(publication_oid).await?;
-        free_slot::mark(parts, &probe, &mut self.connection).await;
+        tokio::join!(
+            free_slot::mark(parts, &probe, &mut self.connection),
+            reading::record_active(parts, probe.slot.as_ref(), probe.flush_lsn, probe.flush_lsn),
+        );
         // An acceptance covers only one gap.
         let is_accepted = &self.parts.decision.is_accepted;
         is_accepted.store(false, Ordering::SeqCst);
@@ -472,114 +472,37 @@ impl TakeOver<'_> {
         }
     }
 
-    /// Determines the server's history and commits it to the cluster state. Converts the LSNs in
-    /// `probe` to change log positions.
-    ///
-    /// Transactions that the server has lost are counted before the first change of the new history
-    /// is read. The decoder declares them to consumers where that history begins.
-    ///
-    /// Returns whether the server is a different system that an operator has accepted.
+    /// Determines the server's history and converts the LSNs in `probe` to change log positions. Returns whether the server is
+    /// a different system that an operator has accepted.
     async fn follow_history(&mut self, probe: &mut SourceProbe) -> Result<bool, AgentError> {
-        // Use the suspicion only once. If it were kept, it would wrongly invalidate a later
-        // history.
-        let suspected = self.parts.suspected.swap(0, Ordering::SeqCst);
-        let server = self.history.as_ref().map(|history| &history.server);
-        let found = identify(self.config, server, probe).await?;
-        let known = self.history.clone();
-        let mut history = known.clone().unwrap_or_else(|| History {
-            server: found.clone(),
-            ..History::default()
-        });
-        history.adopt_incarnation(self.tail.resume_lsn);
-        let is_all_known = self.parts.spec.durability == Durability::Log;
-        let (left, is_other) = match history.compare(&found, self.reached(), is_all_known) {
-            HistoryMatch::Compatible if suspected != 0 => (Some(Lsn(suspected).on_server()), false),
-            HistoryMatch::Compatible => {
-                let comparison = Comparison {
-                    log: self.parts.log.as_ref(),
-                    config: self.config,
-                    history: &history,
-                };
-                (comparison.find_restored(&self.tail, probe).await?, false)
-            }
-            HistoryMatch::Diverged(at) => (Some(at), false),
-            HistoryMatch::Older(at) => {
-                self.require_acceptance(&codes::OTHER_SERVER, || {
-                    let (old, new) = (found.timeline, history.server.timeline);
-                    format!(
-                        "the server is on timeline {old}, but timeline {new} was read earlier: it is a \
-                         former primary, or was restored from a backup taken before a promotion"
-                    )
-                })?;
-                (Some(at), false)
-            }
-            HistoryMatch::Foreign => {
-                self.require_acceptance(&codes::OTHER_SERVER, || {
-                    let (known, found) =
-                        (history.server.system_identifier, found.system_identifier);
-                    format!("the server's system identifier is {found}, but was {known} before")
-                })?;
-                (Some(Lsn::ZERO), true)
-            }
+        let low_watermark = *self.parts.spec.low_watermark.borrow();
+        let committed = [
+            self.attested.map(|origin| origin.resume_lsn),
+            low_watermark.map(|it| it.lsn),
+            self.slot_context.reached.map(|it| it.lsn),
+        ];
+        let has_log = self.tail.origin() != Origin::default();
+        let mut delivered = self.parts.host.delivery_bound(has_log);
+        delivered.position = committed
+            .into_iter()
+            .flatten()
+            .fold(delivered.position, Lsn::max);
+        let check = HistoryCheck {
+            parts: self.parts,
+            config: self.config,
+            tail: self.tail,
+            delivered,
         };
-        if let Some(at) = left {
-            let undone = if is_other {
-                Some(0)
-            } else {
-                self.count_undone(history.position(at)).await?
-            };
-            let branched = history.branch_off(at, self.reached(), undone);
-            branched.map_err(|error| AgentError::WrongServer {
-                error_code: &codes::HISTORY_DIVERGED,
-                detail: error.to_string(),
-            })?;
-        }
-        let promoted_to = found.timeline;
-        self.is_promoted = known
-            .as_ref()
-            .is_some_and(|known| known.server.timeline < promoted_to);
-        history.server = found;
-        self.is_history_saved = true;
-        if known.as_ref() != Some(&history) {
-            self.save_history(&history, left.is_some()).await?;
-        }
-        probe.flush_lsn = history.position_of_end(probe.flush_lsn);
+        let followed = check.follow(self.history.as_ref(), probe).await?;
+        probe.flush_lsn = followed.history.position_of_end(probe.flush_lsn);
         if let Some(slot) = &mut probe.slot {
             let confirmed = slot.confirmed_flush_lsn;
-            slot.confirmed_flush_lsn = confirmed.map(|lsn| history.position_of_end(lsn));
+            slot.confirmed_flush_lsn = confirmed.map(|lsn| followed.history.position_of_end(lsn));
         }
-        self.history = Some(history);
-        Ok(is_other)
-    }
-
-    /// Returns the highest position known to have been read.
-    fn reached(&self) -> Lsn {
-        let attested = self.attested.map(|origin| origin.resume_lsn);
-        let low_watermark = self
-            .parts
-            .spec
-            .low_watermark
-            .borrow()
-            .map(|low_watermark| low_watermark.lsn);
-        let passed = self.slot_context.reached.map(|reached| reached.lsn);
-        let others = [attested, low_watermark, passed].into_iter().flatten();
-        others.fold(self.tail.resume_lsn, Lsn::max)
-    }
-
-    /// Fails unless an operator has accepted the different server, because the address may simply
-    /// be wrong.
-    fn require_acceptance(
-        &self,
-        error_code: &'static ErrorCode,
-        detail: impl FnOnce() -> String,
-    ) -> Result<(), AgentError> {
-        if self.parts.decision.is_accepted.load(Ordering::SeqCst) {
-            return Ok(());
-        }
-        Err(AgentError::WrongServer {
-            error_code,
-            detail: detail(),
-        })
+        self.is_promoted = followed.is_promoted;
+        self.is_history_saved = followed.is_saved;
+        self.history = Some(followed.history);
+        Ok(followed.is_other_server)
     }
 
     /// Counts the commits between the end of the change log and the slot. Returns `None` if the
@@ -592,7 +515,13 @@ impl TakeOver<'_> {
         reset: Option<Origin>,
         slot: Lsn,
     ) -> Result<Option<u64>, AgentError> {
-        let end = reset.map_or(self.tail.resume_lsn, |origin| origin.resume_lsn);
+        let end = reset.map_or(self.tail.resume_lsn, |origin| {
+            let ends = [
+                self.attested,
+                self.parts.host.delivery_bound(true).stopped_at,
+            ];
+            confirm::complete_until(origin, ends.into_iter().flatten())
+        });
         let history = self.history.clone().unwrap_or_default();
         let (from, to) = (history.lsn(end), history.lsn(slot));
         let count = commits_between(self.config, &history.server, from, to).await?;
@@ -627,7 +556,12 @@ impl TakeOver<'_> {
     /// log and that position.
     async fn resume_at(&mut self, reset: Option<Origin>, slot: Lsn) -> Result<(), AgentError> {
         let PipelineParts { host, spec, .. } = self.parts;
-        let previous = reset.map_or(self.tail.last, |origin| origin.previous);
+        if let Some(origin) = reset {
+            self.tail = self.publisher.reset(origin).await?;
+        }
+        // Declare first, so that the position is not attested as consumed before consumers have the gap.
+        self.declare_undone().await?;
+        let previous = self.tail.last;
         let origin = Origin {
             previous,
             resume_lsn: slot,
@@ -644,79 +578,9 @@ impl TakeOver<'_> {
                 host.force_advance(spec.epoch, forced_advance).await?;
             }
         }
-        self.tail = if reset.is_some() {
-            self.publisher.reset(origin).await?
-        } else {
-            self.declare_undone().await?;
-            let progress = Batch::progress(slot, self.tail.commit_time);
-            self.publisher.publish(progress).await?;
-            self.publisher.flush().await?
-        };
-        Ok(())
-    }
-
-    /// Counts the transactions in the change log from `from` on. Returns `None` if other nodes may
-    /// have delivered more than this log holds, or if retention has removed the entries.
-    async fn count_undone(&self, from: Lsn) -> Result<Option<u64>, AgentError> {
-        let held = self.tail.last.map_or(Lsn::ZERO, |last| last.lsn);
-        let may_be_more = self.reached() > from && self.reached() > self.tail.resume_lsn;
-        if held < from {
-            return Ok((!may_be_more).then_some(0));
-        }
-        let mut reader = match self.parts.log.open_reader(Start::AtLsn(from)).await {
-            Err(LogError::Removed { .. }) => return Ok(None),
-            opened => opened?,
-        };
-        let mut count = 0;
-        while let Some(batch) = reader.try_next().await? {
-            let entries = batch.iter().filter_map(Result::ok);
-            count += entries
-                .filter(|entry| entry.kind == EntryKind::Begin)
-                .count() as u64;
-        }
-        Ok((!may_be_more).then_some(count))
-    }
-
-    /// Commits the history to the cluster state.
-    ///
-    /// A divergence (`is_left`) must be stored, because the next owner has to know about it. A
-    /// history that merely continued need not be.
-    async fn save_history(&mut self, history: &History, is_left: bool) -> Result<(), AgentError> {
-        let parts = self.parts;
-        let is_saved = parts.host.save_history(parts.spec.epoch, history).await?;
-        self.is_history_saved = is_saved;
-        let source = parts.spec.source.as_str();
-        let server = &history.server;
-        let Some(branch) = history.branches.last().filter(|_| is_left) else {
-            info!(
-                source,
-                timeline = server.timeline,
-                "recorded the server's history"
-            );
-            return Ok(());
-        };
-        if !is_saved {
-            return Err(AgentError::WrongServer {
-                error_code: &codes::HISTORY_NOT_COMMITTED,
-                detail: branch.to_string(),
-            });
-        }
-        if branch.undone == Some(0) {
-            info!(
-                source,
-                timeline = server.timeline,
-                "following the server's new history"
-            );
-            return Ok(());
-        }
-        let code = codes::HISTORY_DIVERGED.code;
-        warn!(
-            source,
-            code,
-            timeline = server.timeline,
-            "{branch}; continuing with the new history"
-        );
-        parts.host.record_gap(undone_gap(branch)).await?;
+        let progress = Batch::progress(slot, self.tail.commit_time);
+        self.publisher.publish(progress).await?;
+        self.tail = self.publisher.flush().await?;
         Ok(())
     }
 
@@ -782,15 +646,5 @@ impl TakeOver<'_> {
     /// Logs the elapsed time after each step, for diagnosing a slow takeover.
     fn log_step(&self, step: &str) {
         debug!(source = %self.parts.spec.source, took = ?self.began.elapsed(), "{step}");
-    }
-}
-
-/// Returns the gap record that the cluster state keeps for a branch, for operators.
-fn undone_gap(branch: &Branch) -> cluster::Gap {
-    cluster::Gap {
-        from: branch.shared_until(),
-        to: Some(branch.position()),
-        reason: DIVERGED.to_owned(),
-        declared_at: clock::now(),
     }
 }

@@ -539,8 +539,11 @@ impl SlotReader {
 /// Returns whether the server is shutting down, which is the case if it rejects new sessions for
 /// that reason or is unreachable.
 pub(super) async fn is_shutting_down(config: &Config) -> bool {
-    match Connection::connect(config, Replication::Off).await {
+    let config = config.clone().allowing_read_only();
+    match Connection::connect(&config, Replication::Off).await {
         Ok(_) => false,
+        // This is the error of the last host, which is tried only if the server is not available.
+        Err(PgError::WrongServerRole { .. }) => config.hosts().len() > 1,
         Err(error) => error.has_sqlstate("57P03") || matches!(error, PgError::Connect { .. }),
     }
 }

@@ -199,6 +199,15 @@ impl Config {
         self
     }
 
+    /// Accepts a read-only primary, such as a fenced one, where the connection string asks for a writable server.
+    #[must_use]
+    pub fn allowing_read_only(mut self) -> Self {
+        if self.target == TargetSession::ReadWrite {
+            self.target = TargetSession::Primary;
+        }
+        self
+    }
+
     /// Like [`Self::on_primary`], but a single host may be a standby, so that the caller can explain that.
     #[must_use]
     pub fn skipping_standbys(self) -> Self {

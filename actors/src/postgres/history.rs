@@ -5,7 +5,7 @@
 use pgcapture_engine::{
     decode::wal::{
         WalLayout,
-        commit::{COMMIT_BYTES_MAX, commit_time},
+        commit::{COMMIT_BYTES_MAX, commit_time, is_shutdown_checkpoint, previous_record},
         scan::CommitScan,
     },
     lsn::{Lsn, PgTime},
@@ -62,25 +62,52 @@ pub async fn wal_record_at(
     server: &Server,
     at: Lsn,
 ) -> Result<WalRecordAt, PgError> {
-    let mut connection = Connection::connect(config, Replication::Database).await?;
-    let wal = wal_info(&mut connection).await?;
-    if wal.end <= at {
-        return Ok(WalRecordAt::Other);
-    }
-    let Some(mut log) = RawWalStream::open(connection, server, at).await? else {
+    let Some((layout, bytes)) = record_start(config, server, at).await? else {
         return Ok(WalRecordAt::Unknown);
     };
+    let time = commit_time(at, layout.page_bytes, &bytes);
+    Ok(time.map_or(WalRecordAt::Other, WalRecordAt::Commit))
+}
+
+/// Returns whether the timeline that ends at `end` is known to end with a clean shutdown. Unless its primary was started again, it
+/// has then written nothing that the promoted standby lacks.
+pub async fn has_ended_cleanly(
+    config: &Config,
+    server: &Server,
+    end: Lsn,
+) -> Result<bool, PgError> {
+    let first = record_start(config, server, end).await?;
+    let last = first.and_then(|(layout, bytes)| previous_record(end, layout, &bytes));
+    let Some(at) = last.filter(|at| Lsn::ZERO < *at && *at < end) else {
+        return Ok(false);
+    };
+    let last = record_start(config, server, at).await?;
+    Ok(last.is_some_and(|(layout, bytes)| is_shutdown_checkpoint(at, layout.page_bytes, &bytes)))
+}
+
+/// Reads up to [`COMMIT_BYTES_MAX`] of the WAL from `at` on. Returns `None` if the server refuses to send it.
+async fn record_start(
+    config: &Config,
+    server: &Server,
+    at: Lsn,
+) -> Result<Option<(WalLayout, Vec<u8>)>, PgError> {
+    let mut connection = Connection::connect(config, Replication::Database).await?;
+    let (wal, mut bytes) = (wal_info(&mut connection).await?, Vec::new());
+    if wal.end <= at {
+        return Ok(Some((wal.layout, bytes)));
+    }
+    let Some(mut log) = RawWalStream::open(connection, server, at).await? else {
+        return Ok(None);
+    };
     let wanted = wal.end.bytes_since(at).min(COMMIT_BYTES_MAX as u64);
-    let mut bytes = Vec::new();
     while (bytes.len() as u64) < wanted {
         match log.next().await? {
             WalChunk::Bytes(piece) => bytes.extend(piece),
             WalChunk::End => break,
-            WalChunk::Refused => return Ok(WalRecordAt::Unknown),
+            WalChunk::Refused => return Ok(None),
         }
     }
-    let time = commit_time(at, wal.layout.page_bytes, &bytes);
-    Ok(time.map_or(WalRecordAt::Other, WalRecordAt::Commit))
+    Ok(Some((wal.layout, bytes)))
 }
 
 /// Counts the transactions of the configured database that committed between two LSNs. Returns

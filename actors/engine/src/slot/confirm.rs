@@ -371,6 +371,18 @@ pub fn before_gap(tail: Origin, low_watermark: Option<Checkpoint>) -> Option<Ori
     })
 }
 
+/// Returns the position up to which consumers lack nothing, given that they have everything up to `start`. `ends` are ends of
+/// change logs. A checkpoint alone does not show whether its transaction has further entries.
+#[must_use]
+pub fn complete_until(start: Origin, ends: impl IntoIterator<Item = Origin>) -> Lsn {
+    let reached = ends
+        .into_iter()
+        .filter(|end| end.previous <= start.previous);
+    reached
+        .map(|end| end.resume_lsn)
+        .fold(start.resume_lsn, Lsn::max)
+}
+
 fn is_beginning(cursor: Checkpoint) -> bool {
     cursor == Checkpoint::default()
 }

@@ -18,6 +18,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::confirm::Origin;
 use crate::lsn::Lsn;
 
 /// Highest incarnation of a source. A position has twelve bits above the server's LSN.
@@ -94,7 +95,7 @@ impl fmt::Display for Branch {
             ),
             None => write!(
                 f,
-                "the server has lost the transactions committed since {from}, some of which were already \
+                "the server has lost any transactions committed since {from}, which may already have been \
                  delivered"
             ),
         }
@@ -109,6 +110,32 @@ pub struct History {
     /// The branches that lead to `server`, ordered by LSN and by incarnation. Empty if no
     /// transaction was ever lost.
     pub branches: Vec<Branch>,
+}
+
+/// How far a source may have been delivered, apart from this node's change log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DeliveryBound {
+    /// No change at or after this position was delivered, unless a node is `unfinished`.
+    pub position: Lsn,
+    /// Set if another node has not recorded how far it has read. It is the end of the WAL when that node last connected.
+    pub unfinished: Option<Lsn>,
+    /// The end of the change log of the last node that stopped gracefully.
+    pub stopped_at: Option<Origin>,
+}
+
+impl DeliveryBound {
+    /// Returns whether changes from `branch_point` on may have been delivered that a change log that ends at `end` lacks.
+    #[must_use]
+    pub fn may_exceed(self, branch_point: Lsn, end: Lsn) -> bool {
+        self.unfinished.is_some() || self.position > branch_point.max(end)
+    }
+
+    /// Returns the position at which a history that diverges at `branch_point` was left.
+    #[must_use]
+    pub fn left_at(self, branch_point: Lsn, end: Lsn) -> Lsn {
+        let assumed = self.unfinished.map_or(Lsn::ZERO, |_| branch_point);
+        self.position.max(end).max(assumed)
+    }
 }
 
 /// All incarnation numbers are used up.

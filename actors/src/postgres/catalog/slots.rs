@@ -37,6 +37,8 @@ pub struct SlotState {
     pub invalidation_reason: Option<String>,
     /// WAL retained for the slot, in bytes.
     pub retained_bytes: u64,
+    /// Whether the slot's readers get only changes that the standbys in `synchronized_standby_slots` have.
+    pub waits_for_standbys: bool,
 }
 
 pub(in crate::postgres) const STAND_IN_SUFFIX: &str = "_pgcapture_next";
@@ -76,13 +78,18 @@ fn query_from(version: u32, slots: &str) -> String {
     } else {
         "NULL"
     };
+    let waits = if version >= 170_000 {
+        "failover AND current_setting('synchronized_standby_slots') <> ''"
+    } else {
+        "false"
+    };
     let end = "CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
                ELSE pg_current_wal_lsn() END";
     format!(
         "SELECT slot_name, plugin, database, active_pid, restart_lsn, \
          confirmed_flush_lsn, wal_status, safe_wal_size, \
-         greatest(0, ({end}) - restart_lsn)::int8 AS retained_bytes, {newer} AS invalidation_reason \
-         FROM {slots} ORDER BY slot_name"
+         greatest(0, ({end}) - restart_lsn)::int8 AS retained_bytes, {newer} AS invalidation_reason, \
+         {waits} AS waits_for_standbys FROM {slots} ORDER BY slot_name"
     )
 }
 
@@ -99,6 +106,7 @@ pub(super) fn state(row: &Row) -> Result<SlotState, PgError> {
         safe_wal_size: row.get("safe_wal_size")?,
         invalidation_reason: reason.or_else(|| is_lost.then(|| "wal_removed".to_owned())),
         retained_bytes: row.get("retained_bytes")?,
+        waits_for_standbys: row.get("waits_for_standbys")?,
     })
 }
 

@@ -16,9 +16,13 @@ use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{
         Command, ForcedAdvance, Gap, PROTOCOL_JOB_SPECS, PROTOCOL_MISSING_RANGES,
-        PROTOCOL_PUBLICATION_OID, PROTOCOL_SERVER_HISTORY, Replica, ReplicaKind, SecretRef, Source,
+        PROTOCOL_PUBLICATION_OID, PROTOCOL_SERVER_HISTORY, Reading, Replica, ReplicaKind,
+        SecretRef, Source,
     },
-    slot::{confirm::Origin, history::History},
+    slot::{
+        confirm::Origin,
+        history::{DeliveryBound, History},
+    },
     tables::coverage::TableSpec,
 };
 
@@ -78,6 +82,7 @@ impl Shared {
 #[derive(Debug)]
 pub(super) struct SourceHost {
     consensus: Arc<dyn Consensus>,
+    node: String,
     name: String,
     stream: String,
     url: String,
@@ -91,12 +96,14 @@ impl SourceHost {
     pub(super) fn new(
         consensus: Arc<dyn Consensus>,
         shared: Shared,
+        node: &str,
         source: &Source,
         password: Option<SecretRef>,
     ) -> Self {
         Self {
             consensus,
             shared,
+            node: node.to_owned(),
             name: source.name.clone(),
             stream: source.stream.clone(),
             url: source.url.clone(),
@@ -245,6 +252,23 @@ impl AgentHost for SourceHost {
         };
         let what = "the server's history";
         self.commit(what, command).await.map(|()| true)
+    }
+
+    fn delivery_bound(&self, has_log: bool) -> DeliveryBound {
+        let node = has_log.then_some(self.node.as_str());
+        self.consensus
+            .state()
+            .borrow()
+            .delivery_bound(&self.name, node)
+    }
+
+    async fn record_reading(&self, reading: Reading) -> Result<(), HostError> {
+        let state = Arc::clone(&self.consensus.state().borrow());
+        let Some(change) = state.reading_change(&self.name, &self.node, reading) else {
+            return Ok(());
+        };
+        let command = Command::ChangeSpec(change);
+        self.commit("which node reads the slot", command).await
     }
 
     async fn record_missing_range(

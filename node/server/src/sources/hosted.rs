@@ -221,7 +221,7 @@ impl Sources {
         );
         let consensus = Arc::clone(&self.consensus);
         let password = self.secrets.locate(&source.name, source.password.as_ref());
-        let host = SourceHost::new(consensus, self.shared.clone(), source, password);
+        let host = SourceHost::new(consensus, self.shared.clone(), &self.node, source, password);
         let host = Arc::new(host);
         Ok(Running {
             handle: agent::start(spec, host, log),

@@ -1,4 +1,4 @@
-//! Recognises a commit record in raw WAL, to detect that a server was restored.
+//! Recognises single records in raw WAL: a commit, to detect that a server was restored, and the checkpoint of a clean shutdown.
 //!
 //! Two servers whose WAL has the same commit time at the same LSN share their history up to that
 //! LSN. This distinguishes a restored server from the one that was captured. Only the start of one
@@ -7,6 +7,7 @@
 
 use super::{
     event::{DATA_LONG, DATA_SHORT, ORIGIN, TOPLEVEL_XID, is_commit},
+    format::WalLayout,
     records::{LONG_PAGE_HEADER_BYTES, PAGE_HEADER_BYTES},
 };
 use crate::lsn::{Lsn, PgTime};
@@ -19,6 +20,9 @@ const LONG_PAGE_HEADER: u16 = 0x0002;
 
 const RECORD_HEADER_BYTES: usize = 24;
 
+const RM_XLOG: u8 = 0;
+const CHECKPOINT_SHUTDOWN: u8 = 0x00;
+
 /// Returns the commit time of the record at `at`, or `None` if it is not a commit. `bytes` is the
 /// WAL starting at `at`.
 #[must_use]
@@ -29,6 +33,31 @@ pub fn commit_time(at: Lsn, page_bytes: u64, bytes: &[u8]) -> Option<PgTime> {
     }
     let time = main_data(record.get(RECORD_HEADER_BYTES..)?)?.first_chunk()?;
     Some(PgTime(i64::from_le_bytes(*time)))
+}
+
+/// Returns the LSN of the record before the one that follows `end`. `end` is the end of a record, and `bytes` is the WAL from
+/// there on.
+#[must_use]
+pub fn previous_record(end: Lsn, layout: WalLayout, bytes: &[u8]) -> Option<Lsn> {
+    let header = if end.0.is_multiple_of(layout.segment_bytes) {
+        LONG_PAGE_HEADER_BYTES
+    } else if end.0.is_multiple_of(layout.page_bytes) {
+        PAGE_HEADER_BYTES
+    } else {
+        0
+    };
+    let at = Lsn(end.0 + header as u64);
+    let record = without_page_headers(at, layout.page_bytes, bytes.get(header..)?);
+    Some(Lsn(u64::from_le_bytes(*record.get(8..)?.first_chunk()?)))
+}
+
+/// Returns whether the record at `at` is a shutdown checkpoint. `bytes` is the WAL starting at `at`.
+#[must_use]
+pub fn is_shutdown_checkpoint(at: Lsn, page_bytes: u64, bytes: &[u8]) -> bool {
+    let record = without_page_headers(at, page_bytes, bytes);
+    record
+        .get(16..18)
+        .is_some_and(|it| matches!(it, [info, RM_XLOG] if info & 0xF0 == CHECKPOINT_SHUTDOWN))
 }
 
 /// Returns the main data of a record without block references. `rest` starts right after the record
@@ -167,6 +196,35 @@ mod tests {
         assert_eq!(time(&record(COMMIT, 10, 77)), None, "a row");
         assert_eq!(time(&[0; COMMIT_BYTES_MAX]), None);
         assert_eq!(time(&[]), None);
+    }
+
+    #[test]
+    fn only_a_shutdown_checkpoint_ends_a_server_cleanly() {
+        let is_clean = |record: &[u8]| is_shutdown_checkpoint(Lsn(0x100_0028), PAGE_BYTES, record);
+        assert!(is_clean(&record(0x00, RM_XLOG, 0)));
+        assert!(!is_clean(&record(0x10, RM_XLOG, 0)), "an online checkpoint");
+        assert!(!is_clean(&record(COMMIT, RM_XACT, 0)) && !is_clean(&[]));
+    }
+
+    #[test]
+    fn the_link_to_the_previous_record_is_found_after_any_page_header() {
+        let layout = WalLayout {
+            page_bytes: PAGE_BYTES,
+            segment_bytes: 4 * PAGE_BYTES,
+        };
+        for (end, skipped) in [
+            (64, 0),
+            (PAGE_BYTES - 8, PAGE_HEADER_BYTES),
+            (PAGE_BYTES, PAGE_HEADER_BYTES),
+            (4 * PAGE_BYTES, LONG_PAGE_HEADER_BYTES),
+        ] {
+            let bytes = [vec![0; skipped + 8], 77_u64.to_le_bytes().to_vec()].concat();
+            assert_eq!(
+                previous_record(Lsn(end), layout, &bytes),
+                Some(Lsn(77)),
+                "{end}"
+            );
+        }
     }
 
     #[test]

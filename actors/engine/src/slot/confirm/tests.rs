@@ -321,3 +321,20 @@ fn only_a_source_never_captured_starts_without_a_previous_checkpoint() {
         assert_eq!(start, wanted, "{tail:?} {low_watermark:?} {attested:?}");
     }
 }
+
+#[test]
+fn only_an_end_that_consumers_have_reached_extends_their_position() {
+    let origin = |seq, resume_lsn| Origin {
+        previous: Some(Checkpoint::new(Lsn(10), seq)),
+        resume_lsn: Lsn(resume_lsn),
+    };
+    let start = origin(2, 10);
+    assert_eq!(
+        complete_until(start, [Origin::CAPTURED, origin(3, 30)]),
+        Lsn(10)
+    );
+    assert_eq!(
+        complete_until(start, [origin(2, 20), origin(3, 30)]),
+        Lsn(20)
+    );
+}

@@ -164,3 +164,23 @@ fn a_lost_history_continues_in_the_incarnation_of_the_change_log() {
     history.adopt_incarnation(end);
     assert_eq!((history.incarnation(), &history), (3, &branched));
 }
+
+#[test]
+fn undone_transactions_are_counted_only_if_no_node_may_have_read_further() {
+    let delivered = |position, is_unfinished: bool| DeliveryBound {
+        position: Lsn(position),
+        unfinished: is_unfinished.then_some(Lsn(5)),
+        stopped_at: None,
+    };
+    let branch_point = Lsn(50);
+    for (delivered, end, may_exceed, left_at) in [
+        (delivered(50, false), 10, false, 50),
+        (delivered(51, false), 10, true, 51),
+        (delivered(60, false), 70, false, 70),
+        (delivered(20, true), 10, true, 50),
+        (delivered(20, true), 70, true, 70),
+    ] {
+        assert_eq!(delivered.may_exceed(branch_point, Lsn(end)), may_exceed);
+        assert_eq!(delivered.left_at(branch_point, Lsn(end)), Lsn(left_at));
+    }
+}
