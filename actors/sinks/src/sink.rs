@@ -128,10 +128,10 @@ pub trait Sink: Send {
     /// requests of a limited size need not implement this.
     fn limit_output(&mut self, _bytes_max: usize) {}
 
-    /// Returns whether the sink still has to create a table whose dump has ended. It then gets a `Body::Schema` from the
-    /// source's catalog.
-    fn lacks_table(&self, _table: &TableName) -> bool {
-        false
+    /// Returns whether the sink must create or update a table whose dump has ended without a row. It then gets a `Body::Schema`
+    /// from the source's catalog.
+    async fn needs_schema(&mut self, _table: &TableName) -> Result<bool, SinkError> {
+        Ok(false)
     }
 }
 

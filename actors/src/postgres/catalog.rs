@@ -55,9 +55,9 @@ pub use self::{
     spares::{create_spares_sql, drop_publication_sql, publication_tables},
     standbys::{Standbys, safe_on_standbys, standbys, wake_standbys},
     tables::{
-        filtered_tables, full_identity_keys, generated_keys, mismatched_identities, publication,
-        published_ancestor, published_generated_columns, published_names, published_tables,
-        tables_fingerprint, unfinished_detaches,
+        current_names, filtered_tables, full_identity_keys, generated_keys, mismatched_identities,
+        publication, published_ancestor, published_generated_columns, published_names,
+        published_tables, tables_fingerprint, unfinished_detaches, unlisted_columns,
     },
     types::{TypeLayout, columns_without_binary, object_names, user_types},
     waits::{

@@ -268,6 +268,12 @@ pub(super) fn any_obsolete(database: &str, layout: &Layout) -> String {
     format!("SELECT 1 FROM {table} WHERE _version < {min} LIMIT 1")
 }
 
+/// Returns a query that has a row if anything was written since the last dump or truncation.
+pub(super) fn any_current(database: &str, layout: &Layout) -> String {
+    let (table, min) = (storage(database, layout), version(layout.min_version));
+    format!("SELECT 1 FROM {table} WHERE _version >= {min} LIMIT 1")
+}
+
 pub(super) fn delete_obsolete(database: &str, layout: &Layout) -> String {
     let (table, min) = (storage(database, layout), version(layout.min_version));
     format!("ALTER TABLE {table} DELETE WHERE _version < {min}")

@@ -142,8 +142,14 @@ impl Sink for Writer {
         self.output_bytes_max = bytes_max;
     }
 
-    fn lacks_table(&self, table: &TableName) -> bool {
-        self.catalog.get(table).is_none()
+    async fn needs_schema(&mut self, table: &TableName) -> Result<bool, SinkError> {
+        match self.catalog.get(table) {
+            Some(layout) if layout.is_log() => Ok(false),
+            Some(layout) => Ok(!self
+                .finds(&sql::any_current(&self.config.database, layout))
+                .await?),
+            None => Ok(true),
+        }
     }
 }
 

@@ -246,14 +246,18 @@ impl TargetWriter {
         }
     }
 
-    /// Writes the ends, and then creates the tables that the dump's rows have not created.
-    async fn end_dump(&mut self, mut ends: Vec<Event>, retry: &mut Retry) -> Result<(), SinkError> {
+    /// Writes the ends, and then the schemas of the tables without rows.
+    async fn end_dump(&mut self, ends: Vec<Event>, retry: &mut Retry) -> Result<(), SinkError> {
         self.write_once(ends.clone(), retry).await?;
-        ends.retain(|end| {
-            let opened = self.sink.as_ref().zip(end.table());
-            opened.is_some_and(|(sink, table)| sink.lacks_table(table))
-        });
-        let schemas = empty_tables::schema_events(&self.definition, self.host.as_ref(), &ends);
+        let mut empty = Vec::new();
+        for end in ends {
+            if let Some((sink, table)) = self.sink.as_mut().zip(end.table())
+                && sink.needs_schema(table).await?
+            {
+                empty.push(end);
+            }
+        }
+        let schemas = empty_tables::schema_events(&self.definition, self.host.as_ref(), &empty);
         let schemas = schemas.await?;
         self.write_once(schemas, retry).await
     }

@@ -172,17 +172,59 @@ pub async fn published_generated_columns(
     if connection.server_version() < GENERATED_SINCE {
         return Ok(Vec::new());
     }
+    columns_where(
+        connection,
+        publication,
+        "a.attgenerated = 's' AND a.attname = ANY (attnames)",
+    )
+    .await
+}
+
+/// Returns the columns that a publication's column lists omit, with their tables. Generated columns are left out.
+pub async fn unlisted_columns(
+    connection: &mut Connection,
+    publication: &str,
+) -> Result<Vec<(TableName, String)>, PgError> {
+    if connection.server_version() < 150_000 {
+        return Ok(Vec::new());
+    }
+    columns_where(
+        connection,
+        publication,
+        "a.attgenerated = '' AND a.attname <> ALL (attnames)",
+    )
+    .await
+}
+
+async fn columns_where(
+    connection: &mut Connection,
+    publication: &str,
+    condition: &str,
+) -> Result<Vec<(TableName, String)>, PgError> {
     let published = publication_tables(connection.server_version(), "$1::name");
     let sql = format!(
         "SELECT schemaname, tablename, a.attname FROM {published} p \
          JOIN pg_catalog.pg_namespace n ON n.nspname = schemaname \
          JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = tablename \
-         JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attname = ANY (attnames) \
-         WHERE a.attgenerated = 's'"
+         JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped \
+         WHERE {condition}"
     );
     let rows = connection.query(&sql, &[&publication]).await?;
     let column = |row: &Row| Ok((published_name(row)?, row.get("attname")?));
     rows.iter().map(column).collect()
+}
+
+/// Returns the current names of those tables that still exist, by OID.
+pub async fn current_names(
+    connection: &mut Connection,
+    oids: &[u32],
+) -> Result<HashMap<u32, TableName>, PgError> {
+    let sql = "SELECT c.oid, nspname AS schemaname, relname AS tablename FROM pg_catalog.pg_class c \
+         JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace WHERE c.oid = ANY ($1)";
+    let rows = connection.query(sql, &[&oids]).await?;
+    rows.iter()
+        .map(|row| Ok((row.get("oid")?, published_name(row)?)))
+        .collect()
 }
 
 /// Returns the published table that is the partition `table` or one of its ancestors.

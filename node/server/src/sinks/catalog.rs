@@ -1,6 +1,6 @@
 //! Reads the tables, schemas and types that sinks need from a source's database.
 
-use std::time::Duration;
+use std::{collections::HashMap, time::Duration};
 
 use pgcapture_actors::postgres::{
     Connection, Replication, catalog,
@@ -29,7 +29,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
     pub(super) captured: Vec<TableName>,
-    /// The schemas of the selected tables, without the columns in `unpublished`.
+    /// The schemas of the selected tables, without the columns that the stream lacks.
     pub(super) schemas: Vec<TableSchema>,
     /// The generated columns of these tables that the stream lacks.
     pub(super) unpublished: Vec<(TableName, String)>,
@@ -60,6 +60,15 @@ pub(super) async fn read(
         })?;
         let published = catalog::published_generated_columns(&mut connection, &source.publication);
         let unpublished = remove_generated(&mut schemas, &published.await?);
+        for (table, column) in
+            catalog::unlisted_columns(&mut connection, &source.publication).await?
+        {
+            let is_its =
+                |it: &&mut TableSchema| it.schema == table.schema && it.table == table.table;
+            if let Some(schema) = schemas.iter_mut().find(is_its) {
+                schema.columns.retain(|it| it.name != column);
+            }
+        }
         let pglogical =
             catalog::pglogical::selection_of_slot(&mut connection, &source.slot).await?;
         Ok(Catalog {
@@ -131,6 +140,19 @@ pub(super) async fn published_name(
         let mut connection = connect(sources, source).await?;
         let ancestor = catalog::published_ancestor(&mut connection, &source.publication, table);
         Ok(ancestor.await?.unwrap_or_else(|| table.clone()))
+    })
+    .await
+}
+
+/// Returns the current names of those tables that still exist, by OID.
+pub(super) async fn current_names(
+    sources: &Sources,
+    source: &Source,
+    oids: &[u32],
+) -> Result<HashMap<u32, TableName>, SourceError> {
+    bounded(async {
+        let mut connection = connect(sources, source).await?;
+        Ok(catalog::current_names(&mut connection, oids).await?)
     })
     .await
 }

@@ -155,3 +155,25 @@ async fn a_dump_creates_the_views_of_tables_without_rows() -> Result<()> {
     assert_eq!(it.node.rows("dump ls").await?.len(), 1, "{}", it.node.log());
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_view_of_an_empty_table_has_only_the_published_and_selected_columns() -> Result<()> {
+    if !ClickHouse::available()? {
+        return Ok(());
+    }
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, v int, unlisted int)";
+    let (clickhouse, it) = tokio::try_join!(ClickHouse::start(), SinkFixture::start(schema))?;
+    if it.server.major() >= 15 {
+        let list = "ALTER PUBLICATION pgcapture_shop DROP TABLE t; ALTER PUBLICATION pgcapture_shop ADD TABLE t (id, v)";
+        it.server.sql(list).await?;
+    }
+    let (url, password) = (clickhouse.url("shop"), it.secret("olap", PASSWORD)?);
+    let add = format!(
+        "sink add olap --to {url} --password {password} --dump
+         sink verify olap # all equal
+         sink set olap exclude_columns=public.t.v # resync"
+    );
+    it.node.run(&add).await?;
+    until_settled(&it.node, "olap").await?;
+    it.node.run("sink verify olap # all equal").await.map(drop)
+}
