@@ -84,7 +84,7 @@ pub struct Table {
     pub name: TableName,
     /// The size according to the last VACUUM or ANALYZE.
     pub bytes: u64,
-    pub(super) oid: u32,
+    pub oid: u32,
     /// The columns that the change stream has.
     pub(super) published: Vec<String>,
     /// Excludes generated columns, which the replica computes.

@@ -10,6 +10,7 @@ use pgcapture_actors::{
     causes::with_causes,
     log::{ChangeLog as _, gate::GateGuard, reach::has_all_before},
     postgres::{
+        Config,
         copy::{CopyError, Snapshot},
         verify::{Scanner, Stop, Table},
     },
@@ -45,6 +46,12 @@ use crate::sources::SourceError;
 
 /// Maximum number of snapshots in which to try a table that keeps being altered or truncated.
 const PASSES_MAX: u32 = 4;
+
+/// How long the gate may hold back a resync while the snapshot waits for other transactions.
+const RESYNC_HOLD_MAX: Duration = Duration::from_secs(3);
+
+/// Maximum number of snapshots to take if each of them holds back a resync for too long.
+const SNAPSHOT_ATTEMPTS_MAX: u32 = 3;
 
 /// How often the sink's position is checked while it approaches the gate.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -188,14 +195,14 @@ impl Verifier<'_> {
                 bytes_done += table.bytes;
                 let mut report = TableReport::new(table.name.clone(), at);
                 match source.compare(&table, inspector, &mut report).await {
-                    Ok(()) => reports.push(self.with_resync_note(report)),
+                    Ok(()) => reports.push((table.oid, self.with_resync_note(report))),
                     Err(Interrupted::Sink(error)) => return Err(error.into()),
                     Err(Interrupted::Source(Stop::Altered)) if pass < PASSES_MAX => {
                         altered.push(table);
                     }
                     Err(Interrupted::Source(stop)) => {
                         report.problem = Some(stop.problem().map_err(source_error)?);
-                        reports.push(report);
+                        reports.push((table.oid, report));
                     }
                 }
                 source.scanner.unlock().await.map_err(source_error)?;
@@ -209,8 +216,28 @@ impl Verifier<'_> {
                 &self.stored.name,
                 "no captured table is left to compare",
             )),
-            false => Ok(Verification::new(reports, None)),
+            false => Ok(Verification::new(self.follow_renames(reports).await?, None)),
         }
+    }
+
+    /// Gives the tables that differ their current names, because a resync of a former name would repair nothing.
+    async fn follow_renames(
+        &self,
+        reports: Vec<(u32, TableReport)>,
+    ) -> Result<Vec<TableReport>, SourceError> {
+        let different = reports
+            .iter()
+            .filter(|(_, it)| it.result == VerifyResult::Different);
+        let oids: Vec<u32> = different.map(|(oid, _)| *oid).collect();
+        let mut names =
+            catalog::current_names(&self.services.sources, &self.stored.source, &oids).await?;
+        let renamed = reports
+            .into_iter()
+            .map(|(oid, report)| match names.remove(&oid) {
+                Some(name) => TableReport { name, ..report },
+                None => report,
+            });
+        Ok(renamed.collect())
     }
 
     /// Takes a snapshot of the source, and leaves the gate closed at its position.
@@ -220,23 +247,46 @@ impl Verifier<'_> {
         let config = self.services.sources.connection_of(source)?;
         let config = config.with_owner(self.stored.session_owner());
         self.report_step("waiting for a snapshot of the source".to_owned());
-        // The snapshot's position is not known yet, but the end of the change log precedes it.
-        let end = self
-            .services
-            .routes
-            .log(&source.name)
-            .tail()
-            .borrow()
-            .resume_lsn;
-        self.gate.close_at(end);
-        let snapshot = Box::pin(Snapshot::take(&config))
-            .await
-            .map_err(source_error)?;
+        let snapshot = self.take_snapshot(&config).await?;
         let history = self.services.state().history(&source.name).cloned();
         let at = history.unwrap_or_default().position(snapshot.at());
         self.gate.close_at(at);
         let scanner = Box::pin(Scanner::join(&config, &snapshot)).await;
         Ok((scanner.map_err(source_error)?, at))
+    }
+
+    /// Takes a snapshot while the gate is closed before its position.
+    ///
+    /// The snapshot may wait for a migration, which waits for the lock of a dump range, which waits for the gate. PostgreSQL
+    /// cannot detect that deadlock, so the gate opens and that snapshot is not used.
+    async fn take_snapshot(&self, config: &Config) -> Result<Snapshot, SourceError> {
+        let log = self.services.routes.log(&self.stored.source.name);
+        for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
+            // The snapshot's position is not known yet, but the end of the change log precedes it.
+            let end = log.tail().borrow().resume_lsn;
+            self.gate.close_at(end);
+            let mut snapshot = Box::pin(Snapshot::take(config));
+            tokio::select! {
+                taken = &mut snapshot => return taken.map_err(source_error),
+                () = self.until_resync_is_held() => self.gate.open(),
+            }
+            snapshot.await.map_err(source_error)?;
+        }
+        let why =
+            "long transactions delay the snapshot during a resync; try again after the resync";
+        Err(not_verified(&self.stored.name, why))
+    }
+
+    async fn until_resync_is_held(&self) {
+        loop {
+            sleep(RESYNC_HOLD_MAX).await;
+            if spec::progress(&self.services.state(), &self.stored.name)
+                .claim
+                .is_some()
+            {
+                return;
+            }
+        }
     }
 
     /// Returns the requested tables. If an earlier pass has found `altered` tables, returns those.
