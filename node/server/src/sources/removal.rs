@@ -137,6 +137,9 @@ impl Sources {
                 ),
             });
         }
+        if source.owns_publication {
+            check_droppable(&mut connection, &source.publication).await?;
+        }
         drop(connection);
         let made = CreatedObjects {
             slot: Some(&source.slot),
@@ -197,6 +200,18 @@ impl Sources {
     }
 }
 
+/// Drops the publication and rolls that back. If only the slot could be dropped, the source would continue with a gap.
+async fn check_droppable(connection: &mut Connection, publication: &str) -> Result<(), PgError> {
+    let sql = catalog::drop_publication_sql(connection, publication).await?;
+    match connection
+        .batch_execute(&format!("BEGIN; {sql}; ROLLBACK"))
+        .await
+    {
+        Err(error) if error.is_catalog_conflict() => connection.batch_execute("ROLLBACK").await,
+        result => result,
+    }
+}
+
 async fn mark_released(config: &Config, source: &Source, mark: &SlotMark) -> Result<(), PgError> {
     let mut connection = Connection::connect(config, Replication::Off).await?;
     let past = catalog::slot_history(&mut connection, &source.slot, &source.publication).await?;
@@ -252,8 +267,8 @@ fn not_dropped(error: &SourceError, source: &Source) -> SourceError {
         )
     } else {
         format!(
-            "retry when the database responds. To remove only the source now, run: {keep}; if the server \
-             comes back, it retains WAL for the slot until you run this on it: {drop}"
+            "remove the cause and retry. To remove only the source now, run: {keep}; the server \
+             then retains WAL for the slot until you run this on it: {drop}"
         )
     };
     SourceError::Checks {
