@@ -60,6 +60,8 @@ RETURNS boolean LANGUAGE plpgsql AS $function$
 BEGIN
     RETURN current_setting('pgcapture.caller_role') = current_user
         AND current_setting('pgcapture.own_statement', true) <> ''
+        -- The second line quotes the running statement. It is another one if ours has fired a trigger of the application.
+        AND position(current_setting('pgcapture.own_line', true) IN split_part(stack, E'\n', 2)) > 0
         AND position('pgcapture.run_own(' IN stack) > 0;
 END
 $function$;
@@ -94,11 +96,15 @@ CREATE OR REPLACE FUNCTION pgcapture.run_own(statement text, is_recorded boolean
 RETURNS boolean LANGUAGE plpgsql SET lock_timeout = '50ms' AS $function$
 DECLARE
     replication_role constant text := current_setting('session_replication_role');
+    -- A trigger of the application can run DDL during another call.
+    outer_statement constant text := coalesce(current_setting('pgcapture.own_statement', true), '');
+    outer_line constant text := coalesce(current_setting('pgcapture.own_line', true), '');
     hides boolean := replication_role <> 'replica' AND EXISTS (
         SELECT FROM pg_event_trigger JOIN pg_proc f ON f.oid = evtfoid
         WHERE evtenabled = 'O' AND pronamespace <> 'pgcapture'::regnamespace);
 BEGIN
     PERFORM set_config('pgcapture.own_statement', CASE WHEN is_recorded THEN 'recorded' ELSE 'hidden' END, true);
+    PERFORM set_config('pgcapture.own_line', split_part(statement, E'\n', 1), true);
     -- The application's event triggers are not to see, or refuse, our statements.
     IF hides THEN
         BEGIN
@@ -111,7 +117,8 @@ BEGIN
     IF hides THEN
         PERFORM set_config('session_replication_role', replication_role, true);
     END IF;
-    PERFORM set_config('pgcapture.own_statement', '', true);
+    PERFORM set_config('pgcapture.own_statement', outer_statement, true);
+    PERFORM set_config('pgcapture.own_line', outer_line, true);
     RETURN true;
 EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
     PERFORM set_config('pgcapture.postponed', 'on', true);
@@ -276,7 +283,7 @@ SET extra_float_digits = 3 SET bytea_output = 'hex' SET standard_conforming_stri
 SET quote_all_identifiers = off AS $function$
 #variable_conflict use_column
 DECLARE
-    may_add_column constant boolean := tag IN ('ALTER TABLE', 'ALTER TYPE')
+    may_add_column constant boolean := tag IN ('ALTER TABLE', 'ALTER FOREIGN TABLE', 'ALTER TYPE')
         AND words ~* ('[[:<:]]add[[:>:]](?![[:space:]]*(constraint|primary|unique|foreign|check'
             || '|generated[[:space:]]+(always|by))[[:>:]])');
     -- A newer replica may have a NOT NULL constraint of the name that the statement drops.
@@ -303,7 +310,7 @@ BEGIN
                 END
             FROM pg_event_trigger_ddl_commands()
             UNION SELECT kind, inhrelid FROM touched JOIN pg_inherits i ON inhparent = id
-            WHERE tag = 'ALTER TABLE' AND (pgcapture.is_recent(i.xmin) OR EXISTS (
+            WHERE tag IN ('ALTER TABLE', 'ALTER FOREIGN TABLE') AND (pgcapture.is_recent(i.xmin) OR EXISTS (
                 SELECT FROM pg_attribute a WHERE attrelid = inhrelid AND pgcapture.is_recent(a.xmin)))
         ), subject AS (
             SELECT row_number() OVER () AS n, kind, id, reads_clock AS has_clock, nspname, name, is_heap
@@ -496,7 +503,7 @@ $function$;
 -- extensions, and objects of this server: publications, subscriptions, user mappings and our own schema.
 CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
--- pgcapture DDL capture, version 19
+-- pgcapture DDL capture, version 20
 DECLARE
     is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
     author text := current_setting('pgcapture.caller_role', true);

@@ -703,11 +703,19 @@ BEGIN
         PERFORM pgcapture.report_schema_members(NULL::oid);
     ELSIF pgcapture.is_own_statement(stack) THEN
         RETURN;
-    ELSIF TG_TAG IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE') THEN
+    ELSIF TG_TAG IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE', 'ALTER FOREIGN TABLE') THEN
         FOR id IN SELECT DISTINCT objid FROM pg_event_trigger_ddl_commands()
             WHERE object_type = 'table' AND schema_name NOT IN ('pg_temp', 'pgcapture') AND NOT in_extension
         LOOP
             PERFORM pgcapture.after_table(id, TG_TAG, words);
+        END LOOP;
+        -- A foreign table is never captured, but its children can lose their keys.
+        FOR id IN WITH RECURSIVE tree (relid) AS (
+                SELECT objid FROM pg_event_trigger_ddl_commands() WHERE object_type = 'foreign table'
+                UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = relid)
+            SELECT relid FROM tree JOIN pg_class c ON c.oid = relid WHERE relkind = 'r'
+        LOOP
+            PERFORM pgcapture.keep_writable(id);
         END LOOP;
     ELSIF TG_TAG IN ('DROP INDEX', 'DROP TYPE', 'DROP DOMAIN', 'DROP COLLATION', 'DROP FUNCTION', 'DROP EXTENSION',
         'DROP SCHEMA', 'DROP OWNED', 'ALTER TYPE') OR TG_TAG ~ '^DROP' AND words ~* '[[:<:]]cascade[[:>:]]'

@@ -238,3 +238,14 @@ DO $do$ BEGIN
         EXECUTE 'ALTER TABLE parameter ADD at timestamptz DEFAULT now(), SET ACCESS METHOD other_heap';
     END IF;
 END $do$;
+-- ====
+CREATE FOREIGN DATA WRAPPER parents;
+CREATE SERVER parents FOREIGN DATA WRAPPER parents;
+CREATE FOREIGN TABLE foreign_parent (id int, v int) SERVER parents;
+CREATE TABLE local_child (PRIMARY KEY (id)) INHERITS (foreign_parent);
+INSERT INTO local_child VALUES (1, 1);
+-- ====
+ALTER FOREIGN TABLE foreign_parent ADD at timestamptz DEFAULT now();
+-- ====
+ALTER FOREIGN TABLE foreign_parent DROP id;
+UPDATE local_child SET v = 2;
