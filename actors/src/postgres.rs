@@ -25,6 +25,7 @@ pub mod ddl;
 pub mod doctor;
 pub mod dump;
 mod error;
+mod event_triggers;
 pub mod former_sessions;
 mod former_source;
 mod guard;

@@ -172,6 +172,9 @@ impl Schema {
                 let effects = effects.as_ref();
                 self.note_drops(effects);
                 let (dropped, drops) = (self.dropped.clone(), self.drops.take());
+                if let Some(effects) = effects {
+                    effects.forget_created(&tag, &mut self.dropped);
+                }
                 let statement = Statement {
                     at,
                     tag: &tag,

@@ -2,6 +2,7 @@
 //! to the node.
 
 mod bad_input;
+mod event_triggers;
 mod key_order;
 mod local_differences;
 mod lost_ddl;

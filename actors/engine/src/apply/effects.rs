@@ -297,6 +297,18 @@ impl Effects {
         change.text("effects").as_deref().map(parse).transpose()
     }
 
+    /// Removes the objects that this statement has created from `dropped`, which lists what the source has dropped.
+    ///
+    /// The application's `sql_drop` trigger can create a dropped object again. That is recorded before the statement that has
+    /// dropped the object, which must then not drop it on the replica.
+    pub fn forget_created(&self, tag: &str, dropped: &mut Vec<Vec<String>>) {
+        if tag.starts_with("CREATE ") {
+            for Object { schema, name, .. } in &self.objects {
+                dropped.retain(|names| !names.iter().eq([schema, name]));
+            }
+        }
+    }
+
     /// Returns whether there is a fingerprint that this binary can compare.
     #[must_use]
     pub fn has_facts(&self) -> bool {

@@ -15,7 +15,7 @@ use super::{
     readers::{REPLICA_TABLES, grant_to_owner_sql},
     tables::has_table,
 };
-use crate::postgres::{Connection, PgError};
+use crate::postgres::{Connection, PgError, event_triggers::create_missing_sql};
 
 /// Selects the hooks that fire with `session_replication_role = replica`. For a trigger that a
 /// partition inherits, `root` is the trigger on the partitioned table. Otherwise it is the hook
@@ -42,10 +42,13 @@ pub(in crate::postgres) fn remember_new_hooks_sql() -> String {
     let new = format!(
         "FROM ({FIRING}) h WHERE root = objid AND age(written) <= 0 AND age(written) > -10000000"
     );
-    let grant = grant_to_owner_sql(&["hooks"]);
+    let create = format!("{TABLE}; {}", grant_to_owner_sql(&["hooks"]));
+    let create = create_missing_sql("hooks", &create);
+    // List the hooks first, because creating the table rewrites the catalog rows of all event triggers.
     format!(
-        "DO $hooks$ BEGIN IF EXISTS (SELECT {new}) THEN {TABLE}; {grant}; \
-         INSERT INTO pgcapture.hooks SELECT classid, objid, true {new} \
+        "DO $hooks$ DECLARE classes oid[]; objects oid[]; BEGIN \
+         SELECT array_agg(classid), array_agg(objid) INTO classes, objects {new}; IF objects IS NOT NULL THEN {create}; \
+         INSERT INTO pgcapture.hooks SELECT unnest(classes), unnest(objects), true \
          ON CONFLICT (classid, objid) DO UPDATE SET is_of_source = true WHERE age(hooks.xmin) > 0; END IF; END $hooks$"
     )
 }
@@ -110,7 +113,9 @@ impl Session {
     /// Classifies each unknown hook as the source's if the source has a hook of the same name, and
     /// as the replica's otherwise.
     pub(crate) async fn classify_hooks(&mut self, of_source: &[String]) -> Result<(), PgError> {
-        self.connection.batch_execute(TABLE).await?;
+        self.connection
+            .batch_execute(&create_missing_sql("hooks", TABLE))
+            .await?;
         let sql = format!(
             "INSERT INTO pgcapture.hooks SELECT classid, objid, {IDENTITY} = ANY ($1) FROM ({FIRING}) h \
              WHERE root = objid ON CONFLICT DO NOTHING"

@@ -34,6 +34,7 @@ use super::{
 use crate::postgres::{
     Config, Connection, PgError, Replication, ServerError,
     connection::wire::{parse, server_error},
+    event_triggers::create_missing_sql,
     guard::{self, PreparedGuard},
     quote_literal,
 };
@@ -463,7 +464,9 @@ impl Session {
 impl Session {
     /// Creates the conflicts table if it is missing. No statements may be in flight.
     pub async fn prepare_conflicts(&mut self) -> Result<(), PgError> {
-        self.connection.batch_execute(CONFLICTS).await
+        self.connection
+            .batch_execute(&create_missing_sql("conflicts", CONFLICTS))
+            .await
     }
 
     /// Queues an insert that records a conflict from change log `id`.

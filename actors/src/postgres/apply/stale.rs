@@ -16,6 +16,7 @@ use super::{Session, views::mark_readers_sql};
 use crate::postgres::{
     Config, Connection, PgError, Row,
     copy::{ALL_PAGES, CopyError, CopyTable, Plan, Snapshot, copy_pages, database_search_path},
+    event_triggers::create_missing_sql,
     former_source::{FORMER_PUBLICATION, replica_origin},
     guard::{UNSAFE, delete_sql},
 };
@@ -110,7 +111,9 @@ const NOT_VALID_CONSTRAINTS: &str = include_str!("not_valid.sql");
 impl Session {
     /// Creates `pgcapture.stale_tables` if it is missing.
     pub(crate) async fn prepare_stale(&mut self) -> Result<(), PgError> {
-        self.connection.batch_execute(TABLE).await
+        self.connection
+            .batch_execute(&create_missing_sql("stale_tables", TABLE))
+            .await
     }
 
     /// Returns whether any table is due for copying.

@@ -17,6 +17,7 @@ use pgcapture_engine::{
 use super::{Session, stale::table_name};
 use crate::postgres::{
     Connection, PgError,
+    event_triggers::create_missing_sql,
     guard::{self, replay_role::transfer_ownership_sql},
     quote_ident,
     stand_ins::{
@@ -63,7 +64,9 @@ impl Session {
 
     /// Creates `pgcapture.handovers` if it is missing.
     pub(crate) async fn prepare_handovers(&mut self) -> Result<(), PgError> {
-        self.connection.batch_execute(CREATE_HANDOVERS).await
+        self.connection
+            .batch_execute(&create_missing_sql("handovers", CREATE_HANDOVERS))
+            .await
     }
 
     /// Returns whether the initial copy or [`Self::hand_over`] has given the objects of change log `id` to stand-ins.

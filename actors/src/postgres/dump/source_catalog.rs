@@ -14,6 +14,7 @@ use crate::postgres::{
     apply::readers::grant_to_owner_sql,
     catalog::{publication_tables, tables_fingerprint},
     ddl::{DdlRecorder, ddl_capture},
+    event_triggers::create_missing_sql,
     quote_literal,
 };
 
@@ -89,9 +90,10 @@ impl SourceCatalog {
         );
         // One simple query runs as one transaction. Use the replica role, as an applier does, so
         // that no event trigger records it.
-        let grant = grant_to_owner_sql(&["source_catalog"]);
+        let create = format!("{TABLE}; {}", grant_to_owner_sql(&["source_catalog"]));
+        let create = create_missing_sql("source_catalog", &create);
         let sql = format!(
-            "SET session_replication_role = replica; {TABLE}; {grant}; DELETE FROM pgcapture.source_catalog; {insert}"
+            "SET session_replication_role = replica; {create}; DELETE FROM pgcapture.source_catalog; {insert}"
         );
         replica.batch_execute(&sql).await?;
         self.fingerprint = mark;

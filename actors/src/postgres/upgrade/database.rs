@@ -10,7 +10,9 @@ use crate::postgres::{
     Config, Connection, Parameter, PgError, Replication,
     apply::position::{self, Position, PositionError},
     catalog,
+    event_triggers::{FIRES_ON_REPLICA, scripts_query},
     history::switches,
+    quote_literal,
 };
 
 /// The application's relations, as `c` in schema `n`. Excludes those that belong to PostgreSQL,
@@ -23,11 +25,6 @@ pub(super) const RELATIONS: &str = "pg_class c JOIN pg_namespace n ON n.oid = c.
 
 /// The qualified name of a relation from `RELATIONS`.
 pub(super) const NAME: &str = "format('%I.%I', n.nspname, c.relname)";
-
-/// The application's event triggers that fire with `session_replication_role = replica`.
-pub(super) const FIRING_TRIGGERS: &str = "FROM pg_event_trigger WHERE evtenabled IN ('A', 'R') \
-     AND evtfoid NOT IN (SELECT f.oid FROM pg_proc f JOIN pg_namespace n ON n.oid = pronamespace \
-         WHERE nspname = 'pgcapture')";
 
 /// Selects the grants that our tables lack. A repeated grant would rewrite the catalog row, and could make a concurrent one fail.
 ///
@@ -76,6 +73,15 @@ pub(super) enum Altered {
     Missing,
     /// Every attempt to lock the table has timed out.
     Locked,
+}
+
+/// Returns a statement that fails like one on a missing table if `name` no longer means the table `oid`.
+fn same_table_check(oid: u32, name: &str) -> String {
+    let block = format!(
+        "BEGIN IF to_regclass({}) IS DISTINCT FROM {oid}::oid THEN RAISE undefined_table; END IF; END",
+        quote_literal(name)
+    );
+    format!("DO {}", quote_literal(&block))
 }
 
 /// A session in one database. Its calls have no timeout, so the caller must apply one.
@@ -196,19 +202,11 @@ impl Database {
     }
 
     pub(super) async fn mute(&mut self) -> Result<Mute, PgError> {
-        let sql = format!(
-            "SELECT format('ALTER EVENT TRIGGER %I DISABLE;', evtname) AS disable, \
-             format('ALTER EVENT TRIGGER %I ENABLE %s;', evtname, \
-             CASE evtenabled WHEN 'A' THEN 'ALWAYS' ELSE 'REPLICA' END) AS enable {FIRING_TRIGGERS} \
-             AND pg_has_role(evtowner, 'USAGE') ORDER BY 1"
-        );
-        let rows = self.connection.query(&sql, &[]).await?;
-        let joined = |name: &str| -> Result<String, PgError> {
-            rows.iter().map(|row| row.get::<String>(name)).collect()
-        };
+        let sql = scripts_query(FIRES_ON_REPLICA);
+        let row = self.connection.query_one(&sql, &[]).await?;
         Ok(Mute {
-            begin: joined("disable")?,
-            end: joined("enable")?,
+            begin: row.get("disable")?,
+            end: row.get("enable")?,
         })
     }
 
@@ -219,8 +217,10 @@ impl Database {
     }
 
     /// Runs the statements that a query generates, each in its own transaction. A session that
-    /// locks one table and waits for another could deadlock with the application. The query must skip the tables that are
-    /// done, because it runs again if a table was renamed or dropped meanwhile.
+    /// locks one table and waits for another could deadlock with the application.
+    ///
+    /// The query selects each table's OID and statement. It must skip the tables that are done, because it runs again if a
+    /// table was renamed or dropped meanwhile.
     pub(super) async fn alter_each(&mut self, statements: &str) -> Result<(), PgError> {
         self.alter_each_with("", statements, &[]).await
     }
@@ -233,10 +233,15 @@ impl Database {
         parameters: &[&dyn Parameter],
     ) -> Result<(), PgError> {
         let mute = self.mute().await?;
+        let query = format!(
+            "SELECT id::oid, id::regclass::text AS name, statement FROM ({statements}) generated (id, statement)"
+        );
         for _ in 0..ALTER_ROUNDS_MAX {
             let mut is_outdated = false;
-            for statement in self.column(statements, parameters).await? {
-                let sql = format!("{settings}{}", mute.around(&statement));
+            for row in self.connection.query(&query, parameters).await? {
+                let statement: String = row.get("statement")?;
+                let check = same_table_check(row.get("id")?, &row.get::<String>("name")?);
+                let sql = format!("{settings}{}{check}", mute.around(&statement));
                 match self.try_alter(&sql).await? {
                     Altered::Done => {}
                     Altered::Missing => is_outdated = true,

@@ -80,7 +80,7 @@ impl Database {
         // A statement fires only the triggers of the table that it names, so partitions need their
         // own. An extension's tables need one if they are published.
         self.alter_each(&format!(
-            "SELECT 'CREATE TRIGGER pgcapture_fence BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ' || oid::regclass \
+            "SELECT oid, 'CREATE TRIGGER pgcapture_fence BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ' || oid::regclass \
              || ' EXECUTE FUNCTION pgcapture.refuse_writes()' FROM pg_class WHERE relkind IN ('r', 'p') \
              AND oid IN (SELECT c.oid FROM {RELATIONS} \
                  UNION SELECT relid FROM pg_publication, pg_get_publication_tables(pubname::text)) \
@@ -142,7 +142,7 @@ impl Database {
             return Ok(());
         }
         let triggers = format!(
-            "SELECT format('DROP TRIGGER IF EXISTS %I ON %s', tgname, tgrelid::regclass) \
+            "SELECT tgrelid, format('DROP TRIGGER IF EXISTS %I ON %s', tgname, tgrelid::regclass) \
              FROM pg_trigger WHERE tgfoid IN ({function})"
         );
         self.alter_each(&triggers).await?;

@@ -59,16 +59,20 @@ impl Database {
 
     /// Records the tables' current identities, then sets `REPLICA IDENTITY FULL`.
     pub async fn set_full_identity(&mut self, tables: &[String]) -> Result<(), PgError> {
-        let from = format!("FROM pg_class WHERE oid IN ({NAMED}) AND relreplident <> 'f'");
+        // A migration may give one of the names to another table.
+        let oids = format!("SELECT id::text FROM ({NAMED}) named (id)");
+        let oids = self.column(&oids, &[&tables]).await?;
+        let from =
+            "FROM pg_class WHERE oid IN (SELECT unnest($1::text[])::oid) AND relreplident <> 'f'";
         let insert = format!(
             "INSERT INTO pgcapture.upgrade_identities SELECT oid, relreplident {from} \
              ON CONFLICT (relation) DO UPDATE SET former = excluded.former"
         );
-        let parameters: &[&dyn Parameter] = &[&tables];
+        let parameters: &[&dyn Parameter] = &[&oids];
         self.create_pgcapture_objects(TABLE, Some((insert.as_str(), parameters)))
             .await?;
         let alter = format!(
-            "SELECT format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', oid::regclass) {from}"
+            "SELECT oid, format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', oid::regclass) {from}"
         );
         self.alter_each_with(RECORDED, &alter, parameters).await
     }
@@ -125,7 +129,7 @@ impl Database {
              published AS (SELECT pubname, relid FROM pg_publication, pg_get_publication_tables(pubname::text) \
                  WHERE (pubupdate OR pubdelete) AND (pubname, relid) NOT IN (TABLE ours) \
                  UNION SELECT pubname, prrelid FROM ours WHERE prrelid NOT IN (SELECT relation FROM listed)) \
-             SELECT concat('LOCK TABLE ONLY ', relation, '; ', (SELECT format('ALTER PUBLICATION %I DROP TABLE ONLY %s; ', pubname, relation) FROM ours \
+             SELECT relation, concat('LOCK TABLE ONLY ', relation, '; ', (SELECT format('ALTER PUBLICATION %I DROP TABLE ONLY %s; ', pubname, relation) FROM ours \
                      WHERE prrelid = relation AND NOT has_key), \
                  'ALTER TABLE ONLY ', relation, ' REPLICA IDENTITY ', CASE former WHEN 'n' THEN 'NOTHING' ELSE 'DEFAULT' END) \
              FROM listed WHERE has_key OR NOT EXISTS (SELECT FROM published p WHERE p.relid = relation \

@@ -1,10 +1,11 @@
 //! Checks, before anything is copied, that the role has the privileges for every step of a
 //! switchover.
 
-use super::database::{Database, FIRING_TRIGGERS, NAME, RELATIONS};
+use super::database::{Database, NAME, RELATIONS};
 use crate::postgres::{
     PgError,
     ddl::{DdlRecorder, ddl_capture},
+    event_triggers::{ENABLED, FIRES_ON_REPLICA},
 };
 
 const BYPASSES: &str =
@@ -33,7 +34,7 @@ pub(super) fn missing_privileges() -> String {
              WHERE nspname = 'pgcapture' AND relname IN ('ddl_logs', 'sources') AND NOT pg_has_role(relowner, 'USAGE') \
          UNION SELECT format('ownership of publication %I', pubname) FROM pg_publication \
              WHERE pubname = $1::name AND NOT pg_has_role(pubowner, 'USAGE') \
-         UNION SELECT format('ownership of event trigger %I', evtname) {FIRING_TRIGGERS} \
+         UNION SELECT format('ownership of event trigger %I', evtname) {ENABLED} AND {FIRES_ON_REPLICA} \
              AND NOT pg_has_role(evtowner, 'USAGE') \
          UNION SELECT 'ownership of ' || {NAME} FROM {RELATIONS} WHERE relkind IN ('r', 'p', 'm') \
              AND NOT pg_has_role(relowner, 'USAGE') \

@@ -2,7 +2,7 @@
 
 use pgcapture_harness::{Result, Server, Session};
 
-use super::{LONG_DOWNTIME, TICKET, block_switchover, upgraded};
+use super::{LONG_DOWNTIME, TICKET, block_switchover, upgraded, without_source};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refreshes_and_role_changes_after_the_first_checks_are_reported() -> Result<()> {
@@ -65,6 +65,32 @@ async fn a_late_change_that_the_new_source_would_lack_aborts_the_cutover() -> Re
     let large_object = "BEGIN READ WRITE; SELECT lo_create(0); COMMIT";
     abort(block_switchover(&new).await?, &new, large_object).await?;
     assert_eq!(old.value(TICKET).await?, "1");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn finish_alters_the_right_table_after_a_migration_has_swapped_two() -> Result<()> {
+    // The wait is short, so the server polls for it.
+    const SWAP: &str = "DO $$ BEGIN WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND relation = 'log'::regclass) \
+         LOOP PERFORM pg_sleep(0.002); END LOOP; END $$; \
+         ALTER TABLE log RENAME TO old_log; ALTER TABLE new_log RENAME TO log; COMMIT";
+    let (mut harness, new) = tokio::try_join!(without_source(), Server::setup().newer().start())?;
+    let tables = "CREATE TABLE log (id int); CREATE TABLE new_log (id int PRIMARY KEY)";
+    harness.captures(tables, "").await?;
+    harness.node.set("NEW", &new.url("postgres"));
+    let (node, old) = (&harness.node, &harness.server);
+    node.run("upgrade start shop --to $NEW --replica-identity-full")
+        .await?;
+    let migration = old.session("postgres").await?;
+    // The first check for locks skips a session with this name, as if it had taken its lock later.
+    migration.sql("SET application_name = 'pgcapture/test'; BEGIN; SET statement_timeout = '1min'; LOCK log IN ROW EXCLUSIVE MODE")
+        .await?;
+    tokio::try_join!(node.run("upgrade finish shop --yes"), migration.sql(SWAP))?;
+    let published =
+        "SELECT string_agg(tablename, ',') FROM pg_publication_tables WHERE schemaname = 'public'";
+    assert_eq!(old.value(published).await?, "log");
+    let identity = "SELECT relreplident FROM pg_class WHERE relname = 'old_log'";
+    assert_eq!(old.value(identity).await?, "d");
     Ok(())
 }
 

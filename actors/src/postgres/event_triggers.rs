@@ -1,0 +1,35 @@
+//! Keeps the application's event triggers from seeing pgcapture's own DDL, which they could reject or log.
+//!
+//! The triggers are disabled and enabled again in one transaction, so no other session sees them disabled.
+
+use super::quote_literal;
+
+/// The application's enabled event triggers.
+pub(super) const ENABLED: &str = "FROM pg_event_trigger WHERE evtenabled <> 'D' \
+     AND evtfoid NOT IN (SELECT f.oid FROM pg_proc f JOIN pg_namespace n ON n.oid = pronamespace \
+         WHERE nspname = 'pgcapture')";
+
+/// The condition for triggers that fire with `session_replication_role = replica`.
+pub(super) const FIRES_ON_REPLICA: &str = "evtenabled IN ('A', 'R')";
+
+/// Returns a query for the scripts `disable` and `enable`. They cover the triggers that meet `condition` and that the role owns.
+pub(super) fn scripts_query(condition: &str) -> String {
+    format!(
+        "SELECT coalesce(string_agg(format('ALTER EVENT TRIGGER %I DISABLE;', evtname), '' ORDER BY evtname), '') AS disable, \
+         coalesce(string_agg(format('ALTER EVENT TRIGGER %I ENABLE %s;', evtname, \
+         CASE evtenabled WHEN 'A' THEN 'ALWAYS' WHEN 'R' THEN 'REPLICA' END), '' ORDER BY evtname), '') AS enable \
+         {ENABLED} AND {condition} AND pg_has_role(evtowner, 'USAGE')"
+    )
+}
+
+/// Returns a statement that runs `statements` without event triggers, unless the schema `pgcapture` already has `table`.
+/// `CREATE TABLE IF NOT EXISTS` would fire the triggers every time.
+pub(super) fn create_missing_sql(table: &str, statements: &str) -> String {
+    let block = format!(
+        "DECLARE scripts record; BEGIN IF to_regclass('pgcapture.{table}') IS NULL THEN {} INTO scripts; \
+         EXECUTE scripts.disable; EXECUTE {}; EXECUTE scripts.enable; END IF; END",
+        scripts_query("true"),
+        quote_literal(statements)
+    );
+    format!("DO {}", quote_literal(&block))
+}
