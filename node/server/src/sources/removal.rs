@@ -103,16 +103,8 @@ impl Sources {
             self.release_slot(&source).await;
             return Ok(source);
         }
-        let error = match timeout(DROP_TIMEOUT, self.drop_database_objects(&source)).await {
-            Ok(Ok(())) => return Ok(source),
-            Ok(Err(error)) => error,
-            Err(_elapsed) => SourceError::Postgres {
-                error_code: &codes::UNREACHABLE,
-                text: format!(
-                    "the database did not respond within {} s",
-                    DROP_TIMEOUT.as_secs()
-                ),
-            },
+        let Err(error) = self.drop_database_objects(&source).await else {
+            return Ok(source);
         };
         let paused = before.paused;
         let name = name.to_owned();
@@ -122,9 +114,28 @@ impl Sources {
         Err(not_dropped(&error, &source))
     }
 
+    /// Each step has its own time limit, so that a slow one cannot make the command fail after the slot is dropped.
     async fn drop_database_objects(&self, source: &Source) -> Result<(), SourceError> {
         let config = self.connection_of(source)?;
-        let mut connection = Connection::connect(&config, Replication::Off).await?;
+        in_time(self.check_removable(&config, source)).await?;
+        let required = CreatedObjects {
+            slot: Some(&source.slot),
+            publication: source.owns_publication.then_some(&source.publication),
+            ddl_capture: None,
+        };
+        in_time(objects::drop_objects(&config, &required)).await?;
+        let optional = CreatedObjects {
+            ddl_capture: Some(&source.publication),
+            ..CreatedObjects::default()
+        };
+        if let Err(error) = in_time(objects::drop_objects(&config, &optional)).await {
+            tracing::warn!(source = source.name, %error, "cannot remove DDL capture; an administrator can remove it");
+        }
+        Ok(())
+    }
+
+    async fn check_removable(&self, config: &Config, source: &Source) -> Result<(), SourceError> {
+        let mut connection = Connection::connect(config, Replication::Off).await?;
         let past =
             catalog::slot_history(&mut connection, &source.slot, &source.publication).await?;
         let comment = past.comment.as_deref();
@@ -140,13 +151,7 @@ impl Sources {
         if source.owns_publication {
             check_droppable(&mut connection, &source.publication).await?;
         }
-        drop(connection);
-        let made = CreatedObjects {
-            slot: Some(&source.slot),
-            publication: source.owns_publication.then_some(&source.publication),
-            ddl_capture: Some(&source.publication),
-        };
-        Ok(objects::drop_objects(&config, &made).await?)
+        Ok(())
     }
 
     /// Finishes any interrupted replacement of the slot, and marks the slot as released in the
@@ -198,6 +203,20 @@ impl Sources {
         tracing::info!(source = source.name, slot = source.slot, "removed a source");
         Ok(())
     }
+}
+
+async fn in_time<E: Into<SourceError>>(
+    step: impl Future<Output = Result<(), E>>,
+) -> Result<(), SourceError> {
+    let result = timeout(DROP_TIMEOUT, Box::pin(step)).await;
+    let result = result.map_err(|_| SourceError::Postgres {
+        error_code: &codes::UNREACHABLE,
+        text: format!(
+            "the database did not respond within {} s, or an open transaction has locked the publication",
+            DROP_TIMEOUT.as_secs()
+        ),
+    })?;
+    result.map_err(Into::into)
 }
 
 /// Drops the publication and rolls that back. If only the slot could be dropped, the source would continue with a gap.
