@@ -4,7 +4,7 @@
 //! commit before the slot's position. A gate holds the sink at that position until the target has a
 //! snapshot too. The sink then continues, and the two snapshots are compared.
 
-use std::time::Duration;
+use std::{collections::HashMap, time::Duration};
 
 use pgcapture_actors::{
     causes::with_causes,
@@ -216,28 +216,32 @@ impl Verifier<'_> {
                 &self.stored.name,
                 "no captured table is left to compare",
             )),
-            false => Ok(Verification::new(self.follow_renames(reports).await?, None)),
+            false => Ok(Verification::new(self.follow_renames(reports).await, None)),
         }
     }
 
     /// Gives the tables that differ their current names, because a resync of a former name would repair nothing.
-    async fn follow_renames(
-        &self,
-        reports: Vec<(u32, TableReport)>,
-    ) -> Result<Vec<TableReport>, SourceError> {
+    async fn follow_renames(&self, reports: Vec<(u32, TableReport)>) -> Vec<TableReport> {
         let different = reports
             .iter()
             .filter(|(_, it)| it.result == VerifyResult::Different);
         let oids: Vec<u32> = different.map(|(oid, _)| *oid).collect();
-        let mut names =
-            catalog::current_names(&self.services.sources, &self.stored.source, &oids).await?;
+        let mut names = HashMap::new();
+        if !oids.is_empty() {
+            match catalog::current_names(&self.services.sources, &self.stored.source, &oids).await {
+                Ok(current) => names = current,
+                Err(error) => {
+                    tracing::warn!(sink = self.stored.name, %error, "cannot check whether a table that differs was renamed");
+                }
+            }
+        }
         let renamed = reports
             .into_iter()
             .map(|(oid, report)| match names.remove(&oid) {
                 Some(name) => TableReport { name, ..report },
                 None => report,
             });
-        Ok(renamed.collect())
+        renamed.collect()
     }
 
     /// Takes a snapshot of the source, and leaves the gate closed at its position.
