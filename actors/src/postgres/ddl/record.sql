@@ -60,7 +60,7 @@ RETURNS boolean LANGUAGE plpgsql AS $function$
 BEGIN
     RETURN current_setting('pgcapture.caller_role') = current_user
         AND current_setting('pgcapture.own_statement', true) <> ''
-        -- The second line quotes the running statement. It is another one if ours has fired a trigger of the application.
+        -- The second line quotes the running statement. For DDL in a trigger that ours has fired, it quotes that DDL.
         AND position(current_setting('pgcapture.own_line', true) IN split_part(stack, E'\n', 2)) > 0
         AND position('pgcapture.run_own(' IN stack) > 0;
 END
