@@ -25,7 +25,12 @@ pub(super) async fn schema_events(
     let mut previewer = definition.previewer(host).await?;
     previewer.add_types(host.types(incarnation).await?);
     // A rule that does not fit the current catalog halts the sink only at a row, which may follow a further migration.
-    let tables = schemas.iter().filter_map(|it| previewer.preview(it).ok());
+    let sink = &definition.names().sink;
+    let warn =
+        |error: &SinkError| tracing::warn!(sink, "an empty table is not created yet: {error}");
+    let tables = schemas
+        .iter()
+        .filter_map(|it| previewer.preview(it).inspect_err(warn).ok());
     let events = tables.map(|table| Event {
         body: Body::Schema(Arc::new(Table {
             incarnation,

@@ -30,8 +30,7 @@ use super::{
     objects::{self, CreatedObjects},
 };
 
-/// Timeout for dropping the slot and the publication. After it, the database is considered
-/// unreachable.
+/// Time limit for each step of removing a source's objects from its database.
 const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for marking the slot as released. It is short because the mark is best effort.
@@ -114,7 +113,7 @@ impl Sources {
         Err(not_dropped(&error, &source))
     }
 
-    /// Each step has its own time limit, so that a slow one cannot make the command fail after the slot is dropped.
+    /// Each step has its own time limit, so that a slow removal of DDL capture cannot fail the command after the slot is dropped.
     async fn drop_database_objects(&self, source: &Source) -> Result<(), SourceError> {
         let config = self.connection_of(source)?;
         in_time(self.check_removable(&config, source)).await?;
@@ -219,7 +218,7 @@ async fn in_time<E: Into<SourceError>>(
     result.map_err(Into::into)
 }
 
-/// Drops the publication and rolls that back. If only the slot could be dropped, the source would continue with a gap.
+/// Drops the publication and rolls that back. If only the slot could be dropped, the source would remain, with a gap.
 async fn check_droppable(connection: &mut Connection, publication: &str) -> Result<(), PgError> {
     let sql = catalog::drop_publication_sql(connection, publication).await?;
     match connection
