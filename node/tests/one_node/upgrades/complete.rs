@@ -255,7 +255,15 @@ async fn a_switchover_corrects_the_order_of_foreign_keys_to_a_plain_table() -> R
          ALTER TABLE posts DROP CONSTRAINT owner, ADD {owner}; COMMIT"
     );
     let cascade = r#"INSERT INTO "The users" VALUES (1); INSERT INTO posts VALUES (1, 1, 1); DELETE FROM "The users""#;
-    for (command, replica) in [("cutover", &new), ("rollback", &harness.server)] {
+    let old = &harness.server;
+    for (command, source, replica) in [("cutover", old, &new), ("rollback", &new, old)] {
+        // The applier must be idle, because it could deadlock with the ALTER TABLE.
+        source
+            .sql(&format!("COMMENT ON TABLE posts IS '{command}'"))
+            .await?;
+        replica
+            .until("SELECT obj_description('posts'::regclass)", command)
+            .await?;
         replica.sql(&add_again).await?;
         let reader = replica.session("postgres").await?;
         reader.sql(r#"BEGIN; TABLE "The users""#).await?;
