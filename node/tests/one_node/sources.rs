@@ -105,6 +105,38 @@ async fn a_source_whose_server_is_unresponsive_can_be_removed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_failed_removal_reports_whether_the_slot_remains() -> Result<()> {
+    let harness = Harness::start(PROGRAM).await?;
+    let (server, node) = (&harness.server, &harness.node);
+    let forbid_if = |condition: &str| {
+        format!(
+            "CREATE OR REPLACE FUNCTION forbid() RETURNS event_trigger LANGUAGE plpgsql \
+             AS $$BEGIN IF {condition} THEN RAISE 'forbidden'; END IF; END$$"
+        )
+    };
+    server.sql(&forbid_if("true")).await?;
+    let trigger = "CREATE EVENT TRIGGER forbid ON ddl_command_start \
+         WHEN TAG IN ('DROP PUBLICATION') EXECUTE FUNCTION forbid()";
+    server.sql(trigger).await?;
+    let slots = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'shop_pgcapture'";
+    node.run("source rm shop --yes # 3: forbidden … the source is unchanged")
+        .await?;
+    node.until_state(SOURCE, "following").await?;
+    assert_eq!(server.value(slots).await?, "1");
+
+    server.sql(&forbid_if(&format!("({slots}) = 0"))).await?;
+    node.run("source rm shop --yes # 3: forbidden … was dropped … stays paused")
+        .await?;
+    node.until_state(SOURCE, "paused").await?;
+
+    server.sql(&forbid_if("false")).await?;
+    node.run("source rm shop --yes").await?;
+    let publications = "SELECT count(*) FROM pg_publication";
+    assert_eq!(server.value(publications).await?, "0");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_log_backend_is_validated_and_shown() -> Result<()> {
     let (mut harness, unused_port) = (Harness::start(PROGRAM).await?, Port::reserve()?);
     harness.node.set("URL", &harness.server.url("postgres"));

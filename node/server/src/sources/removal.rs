@@ -86,7 +86,7 @@ impl Sources {
     /// # Errors
     ///
     /// Fails if they cannot be dropped within ten seconds. The error lists what remains and how to
-    /// proceed, and the source is restored to its previous state.
+    /// proceed. The source is restored to its previous state, unless its slot was dropped.
     pub async fn detach(&self, name: &str, keep_slot: bool) -> Result<Source, SourceError> {
         let before = self.get(name)?;
         // Removing a source during a switchover would leave the write fence in place. With
@@ -102,35 +102,30 @@ impl Sources {
             self.release_slot(&source).await;
             return Ok(source);
         }
-        let Err(error) = self.drop_database_objects(&source).await else {
-            return Ok(source);
+        let config = match self.drop_slot(&source).await {
+            Ok(config) => config,
+            Err(error) => {
+                let (name, paused) = (name.to_owned(), before.paused);
+                self.consensus
+                    .propose(Command::SetPaused { name, paused })
+                    .await?;
+                return Err(not_dropped(&error, &source));
+            }
         };
-        let paused = before.paused;
-        let name = name.to_owned();
-        self.consensus
-            .propose(Command::SetPaused { name, paused })
-            .await?;
-        Err(not_dropped(&error, &source))
+        drop_remaining_objects(&config, &source).await?;
+        Ok(source)
     }
 
-    /// Each step has its own time limit, so that a slow removal of DDL capture cannot fail the command after the slot is dropped.
-    async fn drop_database_objects(&self, source: &Source) -> Result<(), SourceError> {
+    /// Drops the slot if the whole removal is likely to succeed. Returns the connection settings.
+    async fn drop_slot(&self, source: &Source) -> Result<Config, SourceError> {
         let config = self.connection_of(source)?;
         in_time(self.check_removable(&config, source)).await?;
-        let required = CreatedObjects {
+        let slot = CreatedObjects {
             slot: Some(&source.slot),
-            publication: source.owns_publication.then_some(&source.publication),
-            ddl_capture: None,
-        };
-        in_time(objects::drop_objects(&config, &required)).await?;
-        let optional = CreatedObjects {
-            ddl_capture: Some(&source.publication),
             ..CreatedObjects::default()
         };
-        if let Err(error) = in_time(objects::drop_objects(&config, &optional)).await {
-            tracing::warn!(source = source.name, %error, "cannot remove DDL capture; an administrator can remove it");
-        }
-        Ok(())
+        in_time(objects::drop_objects(&config, &slot)).await?;
+        Ok(config)
     }
 
     async fn check_removable(&self, config: &Config, source: &Source) -> Result<(), SourceError> {
@@ -204,6 +199,26 @@ impl Sources {
     }
 }
 
+/// Drops the publication and DDL capture of a source whose slot is gone.
+async fn drop_remaining_objects(config: &Config, source: &Source) -> Result<(), SourceError> {
+    if source.owns_publication {
+        let publication = CreatedObjects {
+            publication: Some(&source.publication),
+            ..CreatedObjects::default()
+        };
+        let dropped = in_time(objects::drop_objects(config, &publication)).await;
+        dropped.map_err(|error| publication_remains(&error, source))?;
+    }
+    let ddl_capture = CreatedObjects {
+        ddl_capture: Some(&source.publication),
+        ..CreatedObjects::default()
+    };
+    if let Err(error) = in_time(objects::drop_objects(config, &ddl_capture)).await {
+        tracing::warn!(source = source.name, %error, "cannot remove DDL capture; an administrator can remove it");
+    }
+    Ok(())
+}
+
 async fn in_time<E: Into<SourceError>>(
     step: impl Future<Output = Result<(), E>>,
 ) -> Result<(), SourceError> {
@@ -242,6 +257,19 @@ async fn mark_released(config: &Config, source: &Source, mark: &SlotMark) -> Res
         connection.batch_execute(&sql).await?;
     }
     Ok(())
+}
+
+fn publication_remains(error: &SourceError, source: &Source) -> SourceError {
+    SourceError::Checks {
+        error_code: error.error_code(),
+        text: format!(
+            "{}; slot {} was dropped, but publication {} may still exist, and the source stays paused",
+            with_causes(error),
+            source.slot,
+            source.publication
+        ),
+        next: "remove the cause and run the command again".to_owned(),
+    }
 }
 
 /// Builds an error that lists the objects left on the server and the ways to proceed.
