@@ -154,6 +154,20 @@ async fn new_tables_and_children_are_recorded_unless_the_record_would_be_inexact
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_change_of_a_foreign_parent_brings_the_schemas_of_its_children() -> Result<()> {
+    let schema = "CREATE FOREIGN DATA WRAPPER far; CREATE SERVER far FOREIGN DATA WRAPPER far; \
+         CREATE FOREIGN TABLE base (id int) SERVER far; CREATE TABLE child (PRIMARY KEY (id)) INHERITS (base)";
+    let harness = Harness::of(PROGRAM, schema).await?;
+    let mut consumer = join(&harness, "shop/olap", &["Ddl"]).await?;
+    for (change, column) in [("ADD a int", "a"), ("RENAME a TO b", "b")] {
+        let alter = format!("ALTER FOREIGN TABLE base {change}");
+        let altered = after(&harness, &mut consumer, &alter).await?;
+        assert_eq!(numbers(only_schema(&altered)), [("id", 1), (column, 2)]);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_slow_enum_change_does_not_undo_a_new_column_of_a_partitioned_table() -> Result<()> {
     let schema = "CREATE TYPE mood AS ENUM ('sad'); \
          CREATE TABLE root (id int PRIMARY KEY, mood mood) PARTITION BY RANGE (id); \

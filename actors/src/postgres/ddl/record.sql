@@ -372,7 +372,8 @@ BEGIN
     END IF;
     ids := ARRAY(
         WITH RECURSIVE touched (id, is_named) AS (
-            SELECT objid, true FROM pg_event_trigger_ddl_commands() WHERE object_type IN ('table', 'table column')
+            SELECT objid, true FROM pg_event_trigger_ddl_commands()
+            WHERE object_type IN ('table', 'table column', 'foreign table', 'foreign table column')
             -- Children depend on their parent normally, and partitions automatically.
             UNION SELECT objid, false FROM touched JOIN pg_depend ON refobjid = id
             WHERE refclassid = 'pg_class'::regclass AND classid = 'pg_class'::regclass AND deptype = 'n')
@@ -590,7 +591,7 @@ BEGIN
         effects := pgcapture.touched_objects(TG_TAG, found.statement) || jsonb_build_object(
             'uses', pgcapture.used_objects(),
             'is_unselected', CASE TG_TAG WHEN 'CREATE TABLE' THEN pgcapture.are_unselected() END);
-        IF TG_TAG IN ('CREATE TABLE', 'CREATE SCHEMA', 'ALTER TABLE', 'ALTER TYPE') THEN
+        IF TG_TAG IN ('CREATE TABLE', 'CREATE SCHEMA', 'ALTER TABLE', 'ALTER FOREIGN TABLE', 'ALTER TYPE') THEN
             effects := effects || pgcapture.table_schemas();
         END IF;
         IF TG_TAG IN ('CREATE TABLE', 'ALTER TABLE', 'CREATE INDEX') THEN
