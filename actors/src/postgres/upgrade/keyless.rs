@@ -60,10 +60,8 @@ impl Database {
     /// Records the tables' current identities, then sets `REPLICA IDENTITY FULL`.
     pub async fn set_full_identity(&mut self, tables: &[String]) -> Result<(), PgError> {
         // A migration may give one of the names to another table.
-        let oids = format!("SELECT id::text FROM ({NAMED}) named (id)");
-        let oids = self.column(&oids, &[&tables]).await?;
-        let from =
-            "FROM pg_class WHERE oid IN (SELECT unnest($1::text[])::oid) AND relreplident <> 'f'";
+        let oids: Vec<u32> = self.connection.query_column(NAMED, &[&tables]).await?;
+        let from = "FROM pg_class WHERE oid = ANY ($1::oid[]) AND relreplident <> 'f'";
         let insert = format!(
             "INSERT INTO pgcapture.upgrade_identities SELECT oid, relreplident {from} \
              ON CONFLICT (relation) DO UPDATE SET former = excluded.former"
