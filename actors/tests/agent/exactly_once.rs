@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use pgcapture_actors::{
     agent::{AgentLimits, AgentSpec, AgentState},
     log::{ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail},
+    postgres::Config,
 };
 use pgcapture_engine::{
     checkpoint::Epoch,
@@ -198,6 +199,26 @@ fn a_wait_for_the_last_batch_does_not_delay_a_shutdown_of_the_server() {
     on_node_runtime(async {
         let (mut harness, memory) = Harness::in_memory().await;
         let agent = harness.start(Harness::spec());
+        wait_for(&agent, AgentState::Following).await;
+        memory.hold();
+        harness.insert(1..=1).await;
+        watch_for(agent.status(), |status| status.row_count == 1).await;
+        let shutdown = async {
+            wait_for(&agent, AgentState::Blocked).await;
+            assert_stops_promptly(&mut harness.server).await;
+        };
+        tokio::join!(with_timeout("the agent ends", agent.drain()), shutdown);
+    });
+}
+
+/// The standby still accepts sessions while the primary waits for its walsenders.
+#[test]
+fn a_standby_in_the_url_does_not_hide_a_shutdown_of_the_primary() {
+    on_node_runtime(async {
+        let (mut harness, memory) = Harness::in_memory().await;
+        let standby = harness.server.standby().await.expect("the standby starts");
+        let config = Config::parse(&harness.server.url_or(&standby)).expect("the URL is valid");
+        let agent = harness.start_at(Harness::spec(), Arc::new(config));
         wait_for(&agent, AgentState::Following).await;
         memory.hold();
         harness.insert(1..=1).await;
