@@ -452,6 +452,26 @@ pub struct FinishedRange {
     pub bytes: u64,
 }
 
+impl FinishedRange {
+    /// Returns the ranges that finish a table without further rows, whatever its progress is.
+    ///
+    /// The first sweep is for a table whose pages are all read. The pages would end its sweep without counting as a change, and
+    /// the command would have no effect.
+    #[must_use]
+    pub fn all_remaining(dump: DumpId, table: u32, generation: u32, since_xid: u32) -> Vec<Self> {
+        let sweep = Extent::Sweep { since_xid };
+        let ranges = [sweep, Extent::Pages(PageRange::ALL), sweep].map(|extent| Self {
+            dump,
+            table,
+            generation,
+            extent,
+            row_count: 0,
+            bytes: 0,
+        });
+        ranges.into()
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum DumpAction {
     /// Stop assigning ranges.

@@ -9,7 +9,7 @@ use pgcapture_engine::{
     },
     codes,
     dump::{
-        DumpId, Extent, PageRange,
+        DumpId,
         matching::{ByName, BySiblings},
         schedule::Effect,
     },
@@ -172,18 +172,9 @@ fn replan(
 /// Finishes a table without further rows.
 fn finish(dump: DumpId, table: u32, generation: u32, before: &DumpTable) -> DumpCommand {
     tracing::info!(%dump, table = %before.heap.name, "dump skips a partition that has left its table");
-    let since_xid = before.layout.since_xid;
-    let extents = [Extent::Pages(PageRange::ALL), Extent::Sweep { since_xid }];
-    let ranges = extents.map(|extent| FinishedRange {
-        dump,
-        table,
-        generation,
-        extent,
-        row_count: 0,
-        bytes: 0,
-    });
+    let ranges = FinishedRange::all_remaining(dump, table, generation, before.layout.since_xid);
     DumpCommand::FinishRanges {
-        ranges: ranges.into(),
+        ranges,
         at: clock::now(),
     }
 }

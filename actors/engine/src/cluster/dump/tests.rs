@@ -185,6 +185,25 @@ fn a_table_read_in_one_snapshot_needs_no_sweep() {
 }
 
 #[test]
+fn a_table_can_be_skipped_at_any_stage() {
+    let some = PageSelection::Ranges(vec![pages(0, 4), pages(20, 29)]);
+    for wanted in [PageSelection::Whole, some] {
+        for count in 0..=2 {
+            let mut state = shop();
+            let dump = new_dump("shop", vec![table("orders", 1, wanted.clone())]);
+            create(&mut state, dump, DumpRule::Idle).unwrap();
+            for (first, last) in [(0, 9), (10, PageRange::ALL.last)].into_iter().take(count) {
+                read(&mut state, DumpId(1), first, last);
+            }
+            let ranges = FinishedRange::all_remaining(DumpId(1), 0, 0, 700);
+            let response = apply(&mut state, DumpCommand::FinishRanges { ranges, at: AT });
+            assert_ne!(response, Ok(CommandResponse::Unchanged), "{count}");
+            assert_eq!(state_of(&state, DumpId(1)), DumpState::Finished);
+        }
+    }
+}
+
+#[test]
 fn a_dump_of_explicit_ranges_finishes_when_all_ranges_finish() {
     let mut state = shop();
     let wanted = PageSelection::Ranges(vec![pages(0, 4), pages(3, 9), pages(20, 29)]);
