@@ -37,10 +37,16 @@ const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.hooks \
 const IDENTITY: &str = "kind || ' ' || (pg_identify_object(classid, objid, 0)).identity";
 
 /// Returns a statement that records the hooks created or enabled by the open transaction as the
-/// source's, except those that [`Session::restore_triggers`] has enabled.
+/// source's, except those that [`Session::restore_triggers`] has enabled. It also records a partition's trigger that
+/// still fires although the source's trigger from which it is inherited no longer does.
 pub(in crate::postgres) fn remember_new_hooks_sql() -> String {
     let new = format!(
         "FROM ({FIRING}) h WHERE root = objid AND age(written) <= 0 AND age(written) > -10000000"
+    );
+    let orphans = format!(
+        "FROM ({FIRING}) h WHERE root = objid AND kind = 'TRIGGER' AND EXISTS (\
+          WITH RECURSIVE up (id) AS (SELECT h.objid UNION SELECT tgparentid FROM up JOIN pg_trigger ON oid = id) \
+          SELECT FROM up JOIN pgcapture.hooks k ON (k.classid, k.objid) = (h.classid, id) WHERE is_of_source)"
     );
     let create = format!("{TABLE}; {}", grant_to_owner_sql(&["hooks"]));
     let create = create_missing_sql("hooks", &create);
@@ -49,7 +55,9 @@ pub(in crate::postgres) fn remember_new_hooks_sql() -> String {
         "DO $hooks$ DECLARE classes oid[]; objects oid[]; BEGIN \
          SELECT array_agg(classid), array_agg(objid) INTO classes, objects {new}; IF objects IS NOT NULL THEN {create}; \
          INSERT INTO pgcapture.hooks SELECT unnest(classes), unnest(objects), true \
-         ON CONFLICT (classid, objid) DO UPDATE SET is_of_source = true WHERE age(hooks.xmin) > 0; END IF; END $hooks$"
+         ON CONFLICT (classid, objid) DO UPDATE SET is_of_source = true WHERE age(hooks.xmin) > 0; END IF; \
+         IF to_regclass('pgcapture.hooks') IS NOT NULL THEN \
+         INSERT INTO pgcapture.hooks SELECT classid, objid, true {orphans} ON CONFLICT DO NOTHING; END IF; END $hooks$"
     )
 }
 
