@@ -28,6 +28,8 @@ use crate::postgres::{
 /// function.
 const WRAPPER: &str = include_str!("wrapper.sql");
 
+const REJECT_PENDING_TRIGGERS: &str = include_str!("pending_triggers.sql");
+
 /// The wrapper with its argument types.
 const SIGNATURE: &str = "pg_temp.pgcapture_replay(text, jsonb, text)";
 
@@ -230,9 +232,11 @@ impl Session {
     }
 
     /// Reclaims ownership of the wrapper, and removes the cursors and temporary objects that a
-    /// statement left. `before` is the result of [`TEMPORARY`] from before the statement.
+    /// statement left. Fails if it has left a trigger pending. `before` is the result of [`TEMPORARY`] from before the
+    /// statement.
     async fn clean_up(&mut self, before: &[Option<String>]) -> Result<(), PgError> {
-        let now = self.temporary_objects_after("CLOSE ALL").await?;
+        let sql = format!("CLOSE ALL;\n{REJECT_PENDING_TRIGGERS}");
+        let now = self.temporary_objects_after(&sql).await?;
         let sql = match now == before {
             true => format!("ALTER FUNCTION {SIGNATURE} OWNER TO CURRENT_USER"),
             false => "DISCARD TEMP".to_owned(),
