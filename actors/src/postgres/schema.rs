@@ -13,9 +13,15 @@ use pgcapture_engine::{
     tables::coverage::sql_name,
 };
 
-use super::{Connection, PgError, Row, quote_literal};
+use super::{
+    Connection, PgError, Row,
+    event_triggers::{FIRES_ON_REPLICA, scripts_query},
+    quote_literal,
+};
 
 const ENTRIES: &str = include_str!("schema/entries.sql");
+
+const BEFORE_PROBES: &str = include_str!("schema/before_probes.sql");
 
 const OPERATOR_PATH: &str = include_str!("schema/operator_path.sql");
 
@@ -138,28 +144,47 @@ pub(super) async fn compare_in_transaction(
     replica: &Schema,
     on_replica: &mut Connection,
 ) -> Result<Vec<Difference>, PgError> {
-    let savepoint = ["SAVEPOINT probe", "ROLLBACK TO probe; RELEASE probe"];
+    let savepoint = ["SAVEPOINT probes", "ROLLBACK TO probes; RELEASE probes"];
     confirm(source, replica, on_replica, savepoint).await
 }
 
-/// `enclosure` has the statements that begin and undo a probe.
+/// `begin` and `undo` enclose all probes.
 async fn confirm(
     source: &Schema,
     replica: &Schema,
     on_replica: &mut Connection,
-    enclosure: [&str; 2],
+    [begin, undo]: [&str; 2],
 ) -> Result<Vec<Difference>, PgError> {
-    let mut confirmed = Vec::new();
-    for difference in schema::differences(source, replica) {
-        if let Some((ours, theirs)) = difference.probes()
-            && let Some(ours) = reprint(on_replica, ours, enclosure).await?
-            && Some(ours) == reprint(on_replica, theirs, enclosure).await?
-        {
-            continue;
-        }
-        confirmed.push(difference);
+    let differences = schema::differences(source, replica);
+    if differences.iter().all(|it| it.probes().is_none()) {
+        return Ok(differences);
     }
-    Ok(confirmed)
+    let prepare = BEFORE_PROBES.replace("/* event triggers */", &scripts_query(FIRES_ON_REPLICA));
+    let prepare = format!("{begin}; {SETTINGS}; {SUPPRESS_EVENT_TRIGGERS};\n{prepare}");
+    let confirmed = async {
+        on_replica.batch_execute(&prepare).await?;
+        let mut confirmed = Vec::new();
+        for difference in differences {
+            if !is_printed_alike(on_replica, &difference).await? {
+                confirmed.push(difference);
+            }
+        }
+        Ok(confirmed)
+    };
+    let confirmed = confirmed.await;
+    on_replica.batch_execute(undo).await?;
+    confirmed
+}
+
+async fn is_printed_alike(
+    connection: &mut Connection,
+    difference: &Difference,
+) -> Result<bool, PgError> {
+    let Some((ours, theirs)) = difference.probes() else {
+        return Ok(false);
+    };
+    let ours = reprint(connection, ours).await?;
+    Ok(ours.is_some() && ours == reprint(connection, theirs).await?)
 }
 
 /// Makes statements that PostgreSQL has printed find the comparison operators of extensions, if they may need them. They must run in a
@@ -174,19 +199,16 @@ pub(super) fn with_extension_operators(statements: &str) -> String {
 }
 
 /// Returns `None` when the server rejects the probe, for example because it names a missing column.
-async fn reprint(
-    connection: &mut Connection,
-    probe: &str,
-    [begin, undo]: [&str; 2],
-) -> Result<Option<String>, PgError> {
-    let probe = with_extension_operators(probe);
-    let sql = format!("{begin}; {SETTINGS}; {SUPPRESS_EVENT_TRIGGERS}; {probe}");
+async fn reprint(connection: &mut Connection, probe: &str) -> Result<Option<String>, PgError> {
+    let sql = format!("SAVEPOINT probe; {}", with_extension_operators(probe));
     let printed = async {
         connection.batch_execute(&sql).await?;
         connection.simple_query(PROBED).await
     };
     let printed = printed.await;
-    connection.batch_execute(undo).await?;
+    connection
+        .batch_execute("ROLLBACK TO probe; RELEASE probe")
+        .await?;
     match printed {
         Ok(rows) => Ok(Some(join_values(&rows, "")?)),
         Err(error @ PgError::Server(_)) if !error.has_sqlstate("55P03") => {

@@ -42,7 +42,7 @@ impl Stop {
     pub fn problem(self) -> Result<String, CopyError> {
         match self {
             Self::Altered => {
-                Ok("the table was altered, truncated or locked during verification".to_owned())
+                Ok("the table was altered, truncated or locked during verification, or a partition awaits DETACH … FINALIZE".to_owned())
             }
             Self::Problem(problem) => Ok(problem),
             Self::Failed(error) => Err(error),
