@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 use super::{Connection, PgError};
 
 /// The victim of a deadlock is the session whose `deadlock_timeout` expires first, so a short wait rarely makes one.
-const SHORT_WAITS: &str = "SET lock_timeout = '100ms'";
+pub(super) const SHORT_WAITS: &str = "SET lock_timeout = '100ms'";
 
 /// Autovacuum yields only to a wait that exceeds `deadlock_timeout`. This wait still ends before the deadlock check of a
 /// session that starts to wait after our own check.

@@ -15,6 +15,7 @@ use crate::postgres::{
     catalog::{publication_tables, tables_fingerprint},
     ddl::{DdlRecorder, ddl_capture},
     event_triggers::create_missing_sql,
+    lock_waits::SHORT_WAITS,
     quote_literal,
 };
 
@@ -40,7 +41,8 @@ pub struct SourceCatalog {
 impl SourceCatalog {
     /// Connects to the database that the source has in `incarnation`.
     pub async fn open(source: &Config, incarnation: u16) -> Result<Self, PgError> {
-        let source = connect(source).await?;
+        let mut source = connect(source).await?;
+        source.batch_execute(SHORT_WAITS).await?;
         Ok(Self {
             source,
             incarnation,
@@ -56,7 +58,7 @@ impl SourceCatalog {
 
     /// Updates the replica's copy if the source's catalog has changed. The replica holds the tables
     /// that match `held`, or all tables if `held` is empty. Returns false while the replica has no
-    /// `pgcapture` schema yet.
+    /// `pgcapture` schema yet. If a table of the source is locked, the update is left to a later call.
     pub async fn sync(
         &mut self,
         replica: &Config,
@@ -77,7 +79,11 @@ impl SourceCatalog {
             return Ok(false);
         }
         let sql = catalog_sql(self.source.server_version());
-        let rows = self.source.query(&sql, &[&publication]).await?;
+        let rows = match self.source.query(&sql, &[&publication]).await {
+            // `DETACH PARTITION … FINALIZE` holds its lock while it waits for this query's snapshot.
+            Err(error) if error.is_lock_conflict() => return Ok(true),
+            rows => rows?,
+        };
         let values = rows.iter().map(|row| values(row, held));
         let mut values = values.collect::<Result<Vec<_>, _>>()?;
         values.push(format!(

@@ -159,6 +159,30 @@ async fn a_partition_whose_detach_was_interrupted_is_still_replicated() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_catalog_poll_gives_way_to_a_locked_table() -> Result<()> {
+    // From PostgreSQL 16 on, `pg_publication_tables` locks the tables.
+    let Some(setup) = Server::setup().with_major(16..)? else {
+        return Ok(());
+    };
+    let (harness, new) = servers(setup.clone(), setup).await?;
+    harness.captures(crate::T, "").await?;
+    harness.node.run("upgrade start shop --to $NEW").await?;
+    let (server, migration) = (&harness.server, harness.server.session("postgres").await?);
+    migration.sql("BEGIN; LOCK t").await?;
+    // A new type makes the node read the published tables again.
+    server.sql("CREATE TYPE mood AS ENUM ()").await?;
+    let now = server.value("SELECT now()").await?;
+    let has_given_way = format!(
+        "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE 'pgcapture/catalog%' \
+         AND state = 'idle' AND query LIKE '%AS omitted%' AND query_start > '{now}'"
+    );
+    server.until(&has_given_way, "1").await?;
+    migration.sql("COMMIT").await?;
+    let recorded = "SELECT count(*) FROM pgcapture.source_catalog WHERE name = 'mood'";
+    new.until(recorded, "1").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_detached_partition_has_the_same_foreign_keys_on_each_major() -> Result<()> {
     let schema = "CREATE TABLE referenced (id int PRIMARY KEY) PARTITION BY RANGE (id); \
          CREATE TABLE low PARTITION OF referenced FOR VALUES FROM (0) TO (10); CREATE TABLE plain (id int PRIMARY KEY); \
