@@ -52,24 +52,19 @@ async fn the_next_owner_terminates_the_sessions_of_a_frozen_owner() -> Result<()
     // The comparison locks the table on the source, and then waits on the replica.
     let locker = replica.session("postgres").await?;
     locker.sql("BEGIN; LOCK t").await?;
-    let failover = async {
-        let waiting =
-            "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = 't'::regclass";
-        replica.until(waiting, "1").await?;
-        cluster.node(owner).signal(Signal::STOP)?;
-        locker.sql("COMMIT").await?;
-        let verifying =
-            "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'pgcapture/verify'";
-        source.until(verifying, "0").await?;
-        source
-            .sql("ALTER TABLE t ADD late int; INSERT INTO t (id, late) VALUES (-1, 7)")
-            .await?;
-        replica
-            .until("SELECT to_jsonb(t) ->> 'late' FROM t WHERE id = -1", "7")
-            .await
-    };
-    tokio::select! {
-        result = failover => result,
-        ended = cluster.node(owner).run("replica verify r1") => panic!("{ended:?}"),
-    }
+    // This command may exit before the failover ends, because its keepalive expires.
+    let _verify = cluster.node(owner).start("replica verify r1")?;
+    let waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = 't'::regclass";
+    replica.until(waiting, "1").await?;
+    cluster.node(owner).signal(Signal::STOP)?;
+    locker.sql("COMMIT").await?;
+    let verifying =
+        "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'pgcapture/verify'";
+    source.until(verifying, "0").await?;
+    source
+        .sql("ALTER TABLE t ADD late int; INSERT INTO t (id, late) VALUES (-1, 7)")
+        .await?;
+    replica
+        .until("SELECT to_jsonb(t) ->> 'late' FROM t WHERE id = -1", "7")
+        .await
 }

@@ -13,8 +13,8 @@ use tokio::{net::lookup_host, time::timeout};
 use super::{Pair, Run, Upgrades};
 use crate::sources::SourceError;
 
-/// One lookup runs during the downtime.
-const LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
+/// One lookup runs during the downtime. If it times out, the pool's target cannot be confirmed.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The advice whenever the pool may be paused, or may lead to another database than the source.
 pub(super) const REPAIR: &str = "set the source's address in pgbouncer.ini, then run RELOAD and RESUME in the PgBouncer console";

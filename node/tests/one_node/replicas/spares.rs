@@ -134,12 +134,12 @@ async fn a_table_in_a_spare_is_copied_dumped_and_verified_once_on_each_major() -
     // That also holds if the publication is locked at first, as it is while the node tries to move them.
     let holder = begin(server, &seeded("last")).await?;
     let user = server.session("postgres").await?;
-    let release = async {
-        let waiting = "SELECT count(*) FROM pg_stat_activity \
-                       WHERE query LIKE 'ALTER PUBLICATION%' AND wait_event_type IN ('Lock', 'Timeout')";
-        server.until(waiting, "1").await?;
-        holder.sql("COMMIT").await
-    };
+    // The statement waits for only two seconds, so the server itself polls for it.
+    let release = holder.sql(
+        "DO $$ BEGIN WHILE NOT EXISTS (SELECT FROM pg_stat_activity \
+         WHERE query LIKE 'ALTER PUBLICATION%' AND wait_event_type IN ('Lock', 'Timeout')) \
+         LOOP PERFORM pg_sleep(0.005), pg_stat_clear_snapshot(); END LOOP; END $$; COMMIT",
+    );
     let statement = user.sql("ALTER PUBLICATION pgcapture_shop DROP TABLE plain");
     tokio::try_join!(statement, release).map(drop)
 }

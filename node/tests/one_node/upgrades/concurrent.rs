@@ -4,6 +4,10 @@ use pgcapture_harness::{Result, Server, Session};
 
 use super::{LONG_DOWNTIME, TICKET, block_switchover, upgraded, without_source};
 
+/// Shortens a session's later DDL, which must end while the node still retries its lock.
+const COMPILE_TRIGGERS: &str =
+    "BEGIN; CREATE TABLE warm (); ALTER TABLE warm RENAME TO warmed; ROLLBACK";
+
 #[tokio::test(flavor = "multi_thread")]
 async fn refreshes_and_role_changes_after_the_first_checks_are_reported() -> Result<()> {
     let (harness, _new) = upgraded().await?;
@@ -20,6 +24,7 @@ async fn refreshes_and_role_changes_after_the_first_checks_are_reported() -> Res
         // The switchover waits for this lock when it adds its triggers, after it has refreshed the views.
         let holder = old.session("postgres").await?;
         let rehearsal = format!("upgrade rehearse shop --no-verify {LONG_DOWNTIME}");
+        holder.sql(COMPILE_TRIGGERS).await?;
         holder
             .sql("BEGIN; LOCK all_tickets IN ROW EXCLUSIVE MODE")
             .await?;
@@ -82,6 +87,7 @@ async fn finish_alters_the_right_table_after_a_migration_has_swapped_two() -> Re
     node.run("upgrade start shop --to $NEW --replica-identity-full")
         .await?;
     let migration = old.session("postgres").await?;
+    migration.sql(COMPILE_TRIGGERS).await?;
     // The first check for locks skips a session with this name, as if it had taken its lock later.
     migration.sql("SET application_name = 'pgcapture/test'; BEGIN; SET statement_timeout = '1min'; LOCK log IN ROW EXCLUSIVE MODE")
         .await?;
