@@ -7,7 +7,7 @@ use pgcapture_harness::{
 };
 use serde_json::{Value, json};
 
-use crate::support::sinks::{FILLED, SinkFixture, under_writes};
+use crate::support::sinks::{ADD_DUMP_SOURCE, FILLED, SinkFixture, under_writes};
 
 const OTHER_TABLES: &str = "CREATE TYPE mood AS ENUM ('sad', 'glad'); \
      CREATE TABLE wide (day date, code bytea, price numeric(10,2), seen timestamptz, tags text[], \
@@ -127,6 +127,57 @@ async fn verify_is_exact_under_writes_and_names_each_differing_key() -> Result<(
         "{found}"
     );
     rejects_what_it_cannot_compare(&clickhouse, &it).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_differs_is_reported_under_the_name_that_it_has_at_the_end() -> Result<()> {
+    if !ClickHouse::available()? {
+        return Ok(());
+    }
+    let (mut clickhouse, it) = start().await?;
+    // The verification waits for the sink, so the lock is taken after the source's snapshot.
+    clickhouse.kill().await?;
+    it.server.sql("INSERT INTO t VALUES (401)").await?;
+    let verify = it.node.start("sink verify olap --tables t,wide")?;
+    verify.until_output("waiting for the sink").await?;
+    let migration = it.server.session("postgres").await?;
+    migration.sql("BEGIN; LOCK wide").await?;
+    clickhouse.restart().await?;
+    verify.until_output("comparing public.wide").await?;
+    migration.sql("ALTER TABLE t RENAME TO u; COMMIT").await?;
+    verify.until_output("2 different").await?;
+    it.node
+        .run("sink show olap # public.u … found differences")
+        .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_verification_that_waits_for_its_snapshot_does_not_hold_back_a_resync() -> Result<()> {
+    if !ClickHouse::available()? {
+        return Ok(());
+    }
+    let (clickhouse, it) = start().await?;
+    it.node.run("sink set olap flush_interval=100ms").await?;
+    // The low rate and the pause keep the resync unfinished.
+    let resync = format!("{ADD_DUMP_SOURCE} --rate 1KiB/s\nsink resync olap --tables t --detach");
+    it.node.run(&resync).await?;
+    it.node
+        .until("sink show olap", |it| it["dump"] == "d-1")
+        .await?;
+    it.node.run("dump pause d-1").await?;
+    let migration = it.server.session("postgres").await?;
+    migration
+        .sql("BEGIN; INSERT INTO unselected VALUES (1)")
+        .await?;
+    let verify = it.node.start("sink verify olap --tables empty")?;
+    verify.until_output("waiting for a snapshot").await?;
+    it.server.sql("INSERT INTO empty VALUES (1)").await?;
+    let read = async || clickhouse.query("SELECT id FROM shop.empty").await;
+    it.until_equal("TABLE empty", read).await?;
+    migration.sql("COMMIT").await?;
+    verify.until_output("all equal").await?;
+    Ok(())
 }
 
 async fn rejects_what_it_cannot_compare(clickhouse: &ClickHouse, it: &SinkFixture) -> Result<()> {
