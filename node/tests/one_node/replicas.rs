@@ -3,6 +3,7 @@
 
 mod bad_input;
 mod event_triggers;
+mod forgery;
 mod key_order;
 mod local_differences;
 mod lost_ddl;

@@ -214,8 +214,8 @@ impl SchemaTracker {
         self.tables.get(schema)?.get(table)
     }
 
-    /// Forgets the former names of the tables in `recorded`, and all partitions. Statements record no
-    /// schemas of partitions, so any statement may have changed them.
+    /// Forgets the former names of the tables in `recorded`, and all partitions. Statements do not record
+    /// the schemas of all partitions, so any statement may have changed them.
     fn forget_outdated(&mut self, recorded: &[TableSchema]) {
         let is_outdated = |sent: &TableSchema| {
             let is_renamed = |it: &TableSchema| {

@@ -220,7 +220,16 @@ DO $do$
 DECLARE
     object text;
     grantee_name text;
+    definer constant regrole := (SELECT proowner FROM pg_proc WHERE oid = 'pgcapture.record_ddl'::regproc);
 BEGIN
+    -- When another role updates the functions, their owner must be able to use the new objects.
+    FOR object IN SELECT 'FUNCTION ' || oid::regprocedure FROM pg_proc
+        WHERE pronamespace = 'pgcapture'::regnamespace AND proowner <> definer AND pgcapture.is_recent(xmin)
+        AND pg_get_userbyid(proowner) = current_user
+        UNION ALL SELECT 'SEQUENCE ' || oid::regclass FROM pg_class WHERE oid = 'pgcapture.ddl_own'::regclass AND relowner <> definer
+    LOOP
+        EXECUTE format('ALTER %s OWNER TO %s', object, definer);
+    END LOOP;
     -- note_caller() must see the caller's search_path, and is_recent() is inlined. Both qualify every name.
     FOR object IN SELECT oid::regprocedure FROM pg_proc WHERE pronamespace = 'pgcapture'::regnamespace
         AND proname NOT IN ('note_caller', 'is_recent') AND pg_has_role(proowner, 'USAGE')

@@ -72,6 +72,9 @@ COMMENT ON COLUMN pgcapture.ddl_logs.statement IS
 -- the middle of the message; the value that a session has of a sequence stays.
 CREATE SEQUENCE IF NOT EXISTS pgcapture.ddl_place;
 
+-- A session's value identifies the statement that run_own() is running. Unlike a setting, the application cannot change it.
+CREATE SEQUENCE IF NOT EXISTS pgcapture.ddl_own;
+
 -- Which new tables a publication gets at once, as patterns of LIKE.
 CREATE TABLE IF NOT EXISTS pgcapture.ddl_patterns (
     publication oid,
@@ -317,6 +320,32 @@ BEGIN
 END
 $function$;
 
+-- Tells whether a statement of a message ends just before `place`.
+CREATE OR REPLACE FUNCTION pgcapture.is_boundary(message text, place int, has_escapes boolean)
+RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS $function$
+DECLARE
+    rest text := left(message, place - 1);
+BEGIN
+    WHILE rest <> '' LOOP
+        rest := substr(rest, (pgcapture.first_statement(rest, false, has_escapes)).size + 1);
+    END LOOP;
+    RETURN place > 0 AND rest IS NOT NULL;
+END
+$function$;
+
+-- Tells whether the script of an extension is running. Only then does pg_extension_config_dump() look at its argument.
+CREATE OR REPLACE FUNCTION pgcapture.is_in_script()
+RETURNS boolean LANGUAGE plpgsql AS $function$
+BEGIN
+    PERFORM pg_extension_config_dump(0::oid::regclass, '');
+    RETURN true;
+EXCEPTION WHEN undefined_table THEN
+    RETURN true;
+WHEN feature_not_supported OR insufficient_privilege THEN
+    RETURN false;
+END
+$function$;
+
 -- Notes for record_ddl what a SECURITY DEFINER function cannot see. It runs as whoever runs the statement, under
 -- their search_path: hence the qualified names, and no operator.
 CREATE OR REPLACE FUNCTION pgcapture.note_caller()
@@ -385,6 +414,13 @@ BEGIN
     ELSE
         setting := 'pgcapture.place_' || md5(message);
         place := coalesce(substring(current_setting(setting, true) FROM '^[0-9]{1,9}$')::int, 1);
+        -- The caller of another role's function can change the setting, and could point it into an argument.
+        IF place <> 1 AND NOT EXISTS (
+            SELECT FROM pg_roles WHERE rolname = current_setting('pgcapture.caller_role') AND pg_has_role(session_user, oid, 'MEMBER'))
+            AND NOT pgcapture.is_boundary(message, place, has_escapes)
+        THEN
+            place := 1;
+        END IF;
     END IF;
     SELECT * INTO found FROM pgcapture.next_statement(message, tag, has_escapes, place);
     IF found.statement IS NULL AND found.is_member IS NOT TRUE AND place > 1 AND caller IS NOT NULL THEN

@@ -73,6 +73,25 @@ BEGIN
 END
 $function$;
 
+-- Tells consumers that the table under whose name a partition is published has rows which the stream lacks. They cannot
+-- find that table by the partition's name once it has been renamed.
+CREATE OR REPLACE FUNCTION pgcapture.report_parents(id oid)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    parent oid;
+BEGIN
+    FOR parent IN SELECT relid FROM pg_partition_ancestors(id) WITH ORDINALITY ancestor (relid, depth) WHERE relid <> id
+        AND EXISTS (SELECT FROM pg_publication WHERE pubviaroot AND relid::oid = ANY (pgcapture.published_parents(oid)))
+        ORDER BY depth DESC LIMIT 1
+    LOOP
+        -- One statement can report thousands of partitions.
+        CONTINUE WHEN current_setting('pgcapture.reported_parent', true) = parent::text;
+        PERFORM set_config('pgcapture.reported_parent', parent::text, true);
+        PERFORM pgcapture.tell_of_table('table_stale', parent, ''::text);
+    END LOOP;
+END
+$function$;
+
 -- Reports the partitions that the running statement has attached to a published table.
 CREATE OR REPLACE FUNCTION pgcapture.report_attached(parent oid)
 RETURNS void LANGUAGE plpgsql AS $function$
@@ -82,11 +101,13 @@ BEGIN
     FOR attached IN SELECT inhrelid FROM pg_inherits
         WHERE inhparent = parent AND pgcapture.is_recent(xmin) AND pgcapture.is_own_write(xmin)
     LOOP
-        PERFORM pgcapture.report_stale(leaf.relid::oid, pubname::text) FROM pg_partition_tree(attached) leaf, pg_publication p
+        -- A replica may still have former rows of a table that is empty now. Consumers have none under the parent's name.
+        PERFORM pgcapture.send_stale(leaf.relid::oid, pubname::text, pg_relation_size(leaf.relid) > 0)
+        FROM pg_partition_tree(attached) leaf, pg_publication p
         WHERE p.oid IN (SELECT pgcapture.listing_publications(pgcapture.with_ancestors(parent))
             EXCEPT SELECT pgcapture.listing_publications(ARRAY[attached]))
         AND leaf.isleaf AND (pg_relation_size(leaf.relid) > 0 OR NOT pgcapture.is_new_table(leaf.relid::oid));
-        PERFORM pgcapture.report_relabelled(parent, attached)
+        PERFORM pgcapture.report_relabelled(parent, attached), pgcapture.report_parents(attached)
         WHERE EXISTS (SELECT FROM pg_partition_tree(attached) WHERE pg_relation_size(relid) > 0);
     END LOOP;
 END

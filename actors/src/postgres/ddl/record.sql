@@ -54,15 +54,36 @@ BEGIN
 END
 $function$;
 
+-- Identifies the statement that the settings describe as ours.
+CREATE OR REPLACE FUNCTION pgcapture.own_statement_mark()
+RETURNS bigint LANGUAGE sql AS $function$
+    SELECT (hashtextextended(current_setting('pgcapture.own_statement') || current_setting('pgcapture.own_line'), 0) | 2)
+        & 9223372036854775807
+$function$;
+
+-- Returns the mark of the statement that run_own() is running, or 1.
+CREATE OR REPLACE FUNCTION pgcapture.own_mark()
+RETURNS bigint LANGUAGE plpgsql AS $function$
+BEGIN
+    RETURN currval('pgcapture.ddl_own');
+EXCEPTION WHEN object_not_in_prerequisite_state THEN
+    RETURN 1;
+END
+$function$;
+
 -- Tells whether run_own() has sent the running statement. `stack` is the PG_CONTEXT of an event trigger.
 CREATE OR REPLACE FUNCTION pgcapture.is_own_statement(stack text)
 RETURNS boolean LANGUAGE plpgsql AS $function$
 BEGIN
+    IF coalesce(current_setting('pgcapture.own_statement', true), '') = ''
+        OR current_setting('pgcapture.own_line', true) IS NULL
+    THEN
+        RETURN false;
+    END IF;
     RETURN current_setting('pgcapture.caller_role') = current_user
-        AND current_setting('pgcapture.own_statement', true) <> ''
         -- The second line quotes the running statement. For DDL in a trigger that ours has fired, it quotes that DDL.
-        AND position(current_setting('pgcapture.own_line', true) IN split_part(stack, E'\n', 2)) > 0
-        AND position('pgcapture.run_own(' IN stack) > 0;
+        AND position(current_setting('pgcapture.own_line') IN split_part(stack, E'\n', 2)) > 0
+        AND pgcapture.own_mark() = pgcapture.own_statement_mark();
 END
 $function$;
 
@@ -99,12 +120,14 @@ DECLARE
     -- A trigger of the application can run DDL during another call.
     outer_statement constant text := coalesce(current_setting('pgcapture.own_statement', true), '');
     outer_line constant text := coalesce(current_setting('pgcapture.own_line', true), '');
+    outer_mark constant bigint := pgcapture.own_mark();
     hides boolean := replication_role <> 'replica' AND EXISTS (
         SELECT FROM pg_event_trigger JOIN pg_proc f ON f.oid = evtfoid
         WHERE evtenabled = 'O' AND pronamespace <> 'pgcapture'::regnamespace);
 BEGIN
     PERFORM set_config('pgcapture.own_statement', CASE WHEN is_recorded THEN 'recorded' ELSE 'hidden' END, true);
     PERFORM set_config('pgcapture.own_line', split_part(statement, E'\n', 1), true);
+    PERFORM setval('pgcapture.ddl_own', pgcapture.own_statement_mark());
     -- The application's event triggers are not to see, or refuse, our statements.
     IF hides THEN
         BEGIN
@@ -119,14 +142,15 @@ BEGIN
     END IF;
     PERFORM set_config('pgcapture.own_statement', outer_statement, true);
     PERFORM set_config('pgcapture.own_line', outer_line, true);
+    PERFORM setval('pgcapture.ddl_own', outer_mark);
     RETURN true;
-EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
-    PERFORM set_config('pgcapture.postponed', 'on', true);
-    RETURN false;
-WHEN insufficient_privilege THEN
-    RETURN false;
-WHEN OTHERS THEN
-    PERFORM pgcapture.notify_client('WARNING'::text, format('pgcapture could not run %s: %s', statement, SQLERRM), NULL::text);
+EXCEPTION WHEN OTHERS THEN
+    PERFORM setval('pgcapture.ddl_own', outer_mark);
+    IF SQLSTATE IN ('55P03', '40P01') THEN -- lock_not_available, deadlock_detected
+        PERFORM set_config('pgcapture.postponed', 'on', true);
+    ELSIF SQLSTATE <> '42501' THEN -- insufficient_privilege
+        PERFORM pgcapture.notify_client('WARNING'::text, format('pgcapture could not run %s: %s', statement, SQLERRM), NULL::text);
+    END IF;
     RETURN false;
 END
 $function$;
@@ -353,8 +377,8 @@ $function$;
 
 -- In ddl_command_end: describes the tables and the enums that the statement has created or altered. It describes only
 -- objects that this transaction has locked, because another transaction could change any other object and commit first.
--- Partitions are left out, because there can be thousands with the columns of their parent. If the result would be
--- inexact or large, it is only a flag. Sessions read the missing schemas from the catalog.
+-- Partitions are left out unless they are published under their own names, because there can be thousands with the columns of
+-- their parent. If the result would be inexact or large, it is only a flag. Sessions read the missing schemas from the catalog.
 CREATE OR REPLACE FUNCTION pgcapture.table_schemas()
 RETURNS jsonb LANGUAGE plpgsql SET TimeZone = 'UTC' SET DateStyle = 'ISO, MDY' SET IntervalStyle = 'postgres'
 SET extra_float_digits = 3 SET bytea_output = 'hex' SET standard_conforming_strings = on
@@ -384,6 +408,15 @@ BEGIN
             FROM pg_class WHERE oid = id)
         AND (is_named OR id IN (
             SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock')));
+    ids := ids || ARRAY(
+        WITH RECURSIVE tree (id, is_named) AS (
+            SELECT objid, true FROM pg_event_trigger_ddl_commands() WHERE object_type IN ('table', 'table column')
+            UNION SELECT inhrelid, false FROM tree JOIN pg_inherits ON inhparent = id
+            WHERE NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = id))
+        SELECT DISTINCT id FROM tree WHERE CASE WHEN (SELECT relispartition FROM pg_class WHERE oid = id) THEN
+            ARRAY(SELECT DISTINCT prrelid FROM pg_publication_rel WHERE prrelid = ANY (pgcapture.with_ancestors(id))) = ARRAY[id]
+            AND (is_named OR id IN (SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock'))
+        END);
     IF cardinality(ids) > tables_max THEN
         RETURN incomplete;
     END IF;
@@ -511,7 +544,6 @@ DECLARE
     stack text;
     found record;
     total int;
-    in_script boolean := false;
     is_temporary boolean := false;
     is_apart boolean := false;
     kept text;
@@ -541,8 +573,6 @@ BEGIN
             END IF;
             RETURN;
         END IF;
-        -- From 18 on the context has the text of a statement in an extension's script, which must not be recorded.
-        in_script := stack ~ E'\nextension script file "[^\n]*[.]sql"';
         SELECT bool_and(in_temp), CASE WHEN bool_or(in_temp)
                 THEN string_agg(object_identity, ', ') FILTER (WHERE NOT in_temp) END,
             bool_and(address_names[1] = 'pgcapture')
@@ -551,14 +581,15 @@ BEGIN
         FROM pg_event_trigger_dropped_objects() d, LATERAL (SELECT d.is_temporary OR address_names[1] = 'pg_temp') a(in_temp)
         WHERE original;
     ELSIF TG_EVENT = 'ddl_command_end' AND NOT is_drop THEN
-        SELECT count(*), bool_or(in_extension),
+        SELECT count(*),
             bool_and(CASE WHEN pg_my_temp_schema() = 0 OR objid IS NULL THEN false
                 ELSE pgcapture.is_temporary(classid, objid) END),
             bool_and(object_type IN ('publication', 'subscription')
                 OR schema_name = 'pgcapture' OR object_type = 'schema' AND object_identity = 'pgcapture')
-        INTO total, in_script, is_temporary, is_apart FROM pg_event_trigger_ddl_commands();
+        INTO total, is_temporary, is_apart FROM pg_event_trigger_ddl_commands();
     END IF;
-    IF in_script THEN
+    IF pgcapture.is_in_script() THEN
+        PERFORM set_config('pgcapture.words', '', true);
         RETURN;
     END IF;
     found := pgcapture.running_statement(stack, TG_TAG, TG_EVENT <> 'sql_drop');

@@ -14,6 +14,7 @@ BEGIN
     -- A message has the LSN of its end, which is that of the next change. Out of a subtransaction it may be decoded
     -- after that change. The empty message takes this risk instead.
     PERFORM pg_logical_emit_message(true, 'pgcapture.spacer', '');
+    PERFORM pgcapture.report_parents(id) WHERE kind = 'table_stale' AND more = '';
 END
 $function$;
 

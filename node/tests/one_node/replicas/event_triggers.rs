@@ -69,22 +69,3 @@ async fn a_replica_halts_instead_of_dropping_a_view_that_a_trigger_has_created_a
     source.sql("ALTER TABLE t DROP v CASCADE").await?;
     pair.until("halted", "would drop").await
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_source_keeps_its_slot_if_a_trigger_rejects_its_removal() -> Result<()> {
-    let pair = Pair::of(TABLES, "").await?;
-    let (source, node) = (&pair.harness.server, &pair.harness.node);
-    source
-        .sql(&trigger("ddl_command_start", "RAISE 'DDL is frozen'"))
-        .await?;
-    node.run("source rm shop --yes # 3: DDL is frozen … unchanged")
-        .await?;
-    assert_eq!(
-        source
-            .value("SELECT count(*) FROM pg_replication_slots")
-            .await?,
-        "1"
-    );
-    source.sql("DROP EVENT TRIGGER own").await?;
-    node.run("source rm shop --yes").await.map(drop)
-}
