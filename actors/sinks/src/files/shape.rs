@@ -55,13 +55,22 @@ impl Shape {
         if key_numbers.contains(&0) {
             key_numbers.clear();
         }
+        let mut fields: Vec<_> = fields.iter().map(|(_, field)| field.clone()).collect();
+        // A column of unknown type has no field, but earlier files have its values. It may be renamed next.
+        let is_untyped = |field: &&Field| {
+            let mut untyped = table.columns.iter().filter(|it| it.type_oid == 0);
+            untyped.any(|it| it.name == field.name)
+        };
+        if let Some(before) = before.filter(|_| !fields.is_empty()) {
+            fields.extend(before.fields.iter().filter(is_untyped).cloned());
+        }
         Self {
             name: table.name.clone(),
             oid: table.oid,
             incarnation: table.incarnation,
             key,
             key_numbers,
-            fields: fields.iter().map(|(_, field)| field.clone()).collect(),
+            fields,
         }
     }
 }

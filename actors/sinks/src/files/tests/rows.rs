@@ -299,6 +299,22 @@ async fn only_changes_that_invalidate_earlier_files_request_a_resync() -> Result
 }
 
 #[tokio::test]
+async fn a_rename_is_noticed_after_an_update_that_omits_the_column() -> Result<()> {
+    let lake = Lake::new(Format::Parquet)?;
+    lake.write(ddl(1, &orders())).await;
+    // The catalog already has the new name, so the column's type and number are unknown.
+    let lagging = altered(&orders(), |it| {
+        (it.exactness, it.columns[1]) = (Exactness::Columns, column("note", 0, 0));
+    });
+    let update = row(2, &lagging, Update, vec![int8(1), Cell::Absent]);
+    assert_eq!(lake.write([update]).await, [""; 0]);
+    let renamed = altered(&orders(), |it| it.columns[1].name = "remark".to_owned());
+    let reasons = lake.write(ddl(3, &renamed)).await.concat();
+    assert!(reasons.contains("renamed"), "{reasons}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_dump_after_a_switchover_requests_no_further_resync() -> Result<()> {
     for (operation, count) in [(Insert, 1), (Read, 0)] {
         let lake = Lake::new(Format::Parquet)?;
