@@ -4,6 +4,7 @@ mod bad_input;
 mod clickhouse;
 mod dev;
 mod failures;
+mod migrations;
 mod resync;
 mod rules;
 mod targets;

@@ -25,7 +25,7 @@ use pgcapture_proto::{
     pgcapture::{CaptureMessage, TableSchema, table_schema::Origin},
 };
 
-use self::tables::{Difference, Tables};
+use self::tables::{Carrier, Difference, Tables};
 use super::{
     error::SinkError,
     event::{Batch, Batching, Body, DeadLetter, Event, Operation, Row, dump_version},
@@ -40,6 +40,7 @@ use super::{
 };
 use crate::{
     apply::{
+        change::Change,
         change_parser::ChangeParser,
         effects::{StaleTable, stale_message},
     },
@@ -364,6 +365,7 @@ impl Collector {
                 let settings = &self.options.settings;
                 let former = settings.former_rules.at(self.rules_time);
                 renames::check_statement(&settings.rules, former, statement, parsed.change)?;
+                self.hold_detached(message, statement, parsed.change)?;
             }
         }
         let mut is_barrier = false;
@@ -376,11 +378,11 @@ impl Collector {
             is_barrier |= self.add_other(message, rest, is_new)?;
         }
         if let Some(change) = change.filter(|_| is_new) {
-            let is_delete = change.operation == relations::Operation::Delete;
+            let carrier = Carrier::of_row(change.operation);
             let is_same_table = scan.mapping.is_some();
             let (mapping, is_new_mapping) = match scan.mapping.take() {
                 Some(same) => (same, false),
-                None => self.mapping((change.schema, change.table), is_delete)?,
+                None => self.mapping((change.schema, change.table), carrier)?,
             };
             // The rename of a label may have been lost in a gap.
             if message.dump_position.is_some() && !is_same_table {
@@ -394,6 +396,27 @@ impl Collector {
             self.add_rows(message, mapped)?;
         }
         Ok(is_barrier)
+    }
+
+    /// Holds the parent of a detached partition if the statement has recorded no schema that reports it.
+    fn hold_detached(
+        &mut self,
+        message: &Message,
+        statement: &Statement,
+        row: &Change<'_>,
+    ) -> Result<(), SinkError> {
+        let Statement::Detach { parent } = statement else {
+            return Ok(());
+        };
+        if message.schemas().iter().any(|it| it.lost_partition) {
+            return Ok(());
+        }
+        let tables = renames::selected_tables(&self.options.settings.rules, row)?;
+        let parents = tables.into_iter().filter(|it| it.table == parent.table);
+        let after = message.ack.checkpoint.lsn;
+        let held = parents.map(|it| Request::held(it, Hold::DetachedPartition, after));
+        self.open.work.requests.extend(held);
+        Ok(())
     }
 
     /// Applies the former rules to the changes from before their removal, and to no dump row.
@@ -433,7 +456,7 @@ impl Collector {
     fn mapping(
         &mut self,
         name: (&str, &str),
-        is_delete: bool,
+        carrier: Carrier,
     ) -> Result<(Arc<Mapping>, bool), SinkError> {
         let (settings, key) = (&self.options.settings, self.hash_key.as_ref());
         let build = |table: Table, lists_all_columns| {
@@ -448,7 +471,7 @@ impl Collector {
             mapping.check_hash_key().map(|()| mapping)
         };
         self.tables
-            .mapping(name, is_delete, build)?
+            .mapping(name, carrier, build)?
             .ok_or_else(malformed)
     }
 
@@ -601,9 +624,12 @@ impl Collector {
             };
             let known_name = self.tables.name_of(schema.oid).cloned();
             renames::check_table(&self.options.settings.rules, known_name.as_ref(), &name)?;
-            let mut difference = self
-                .tables
-                .set(schema, row == Some(relations::Operation::Delete));
+            let carrier = match row {
+                None if schema.origin() == Origin::Ddl => Carrier::Statement,
+                None => Carrier::Other,
+                Some(operation) => Carrier::of_row(operation),
+            };
+            let mut difference = self.tables.set(schema, carrier);
             if !is_new {
                 continue;
             }
@@ -619,7 +645,7 @@ impl Collector {
             {
                 difference = Difference::MaybeRekeyed;
             }
-            let is_statement = row.is_none() && schema.origin() == Origin::Ddl;
+            let is_statement = carrier == Carrier::Statement;
             let after = message.ack.checkpoint.lsn;
             let former_name = former_name(schema).or(known_name.filter(|it| *it != name));
             let is_moved = former_name.is_some() || difference == Difference::Replaced;
@@ -637,7 +663,7 @@ impl Collector {
                 });
             }
             if self.options.follows_schemas && is_statement {
-                let (mapping, _) = self.mapping((&schema.schema, &schema.table), false)?;
+                let (mapping, _) = self.mapping((&schema.schema, &schema.table), carrier)?;
                 bodies.push(Body::Schema(Arc::clone(&mapping.table)));
             }
         }
@@ -665,6 +691,8 @@ impl Collector {
             "another table took its name"
         } else if !follows && difference == Difference::Rekeyed {
             "the table's key has other columns"
+        } else if difference == Difference::KeyValues {
+            "the table's key has another type, or rows changed while it was dropped"
         } else if difference == Difference::MaybeRekeyed {
             "the table's key may have other columns"
         } else if difference == Difference::Relabelled {

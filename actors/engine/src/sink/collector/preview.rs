@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pgcapture_proto::pgcapture::TableSchema;
 
-use super::{Collector, malformed};
+use super::{Collector, malformed, tables::Carrier};
 use crate::{
     apply::change::{Change, WireValue, next},
     dump::copy_row::EncodedRows,
@@ -21,8 +21,8 @@ impl Collector {
     ///
     /// Fails if the sink's rules do not apply to the table.
     pub fn preview(&mut self, schema: &TableSchema) -> Result<Arc<Table>, SinkError> {
-        self.tables.set(schema, false);
-        let (mapping, _) = self.mapping((&schema.schema, &schema.table), false)?;
+        self.tables.set(schema, Carrier::Other);
+        let (mapping, _) = self.mapping((&schema.schema, &schema.table), Carrier::Other)?;
         Ok(Arc::clone(&mapping.table))
     }
 
@@ -34,7 +34,7 @@ impl Collector {
     /// rows can be older than the label.
     pub fn check(&mut self, schema: &TableSchema) -> Result<Arc<Table>, SinkError> {
         let table = self.preview(schema)?;
-        let (mapping, _) = self.mapping((&schema.schema, &schema.table), false)?;
+        let (mapping, _) = self.mapping((&schema.schema, &schema.table), Carrier::Other)?;
         mapping.check_labels().map(|()| table)
     }
 
@@ -51,7 +51,7 @@ impl Collector {
                 return Err(malformed());
             };
             let change = Change::parse(change).map_err(|_| malformed())?;
-            let (mapping, _) = self.mapping((change.schema, change.table), false)?;
+            let (mapping, _) = self.mapping((change.schema, change.table), Carrier::Other)?;
             match mapping
                 .apply(&change, true, self.growth_max())
                 .map(|(mapped, _)| mapped)

@@ -32,6 +32,19 @@ pub(super) fn check_table(
     Err(SinkError::new(&RULE_MISMATCH, message))
 }
 
+/// Returns the sink's tables that the statement in a row of `pgcapture.ddl_logs` has touched.
+pub(super) fn selected_tables(
+    rules: &Rules,
+    row: &Change<'_>,
+) -> Result<Vec<TableName>, SinkError> {
+    let effects = Effects::of(row)
+        .map_err(|_| SinkError::new(&NO_STREAM, "the record of a statement is malformed"))?
+        .unwrap_or_default();
+    let objects = effects.objects.iter().filter(|it| !it.is_uncapturable);
+    let tables = objects.filter_map(Object::relation);
+    Ok(tables.filter(|it| rules.selects(it)).collect())
+}
+
 /// Checks a row of `pgcapture.ddl_logs`. Unlike a comparison of schemas, this also works after a
 /// restart, and for a transaction that records no schemas.
 pub(super) fn check_statement(
@@ -72,12 +85,7 @@ pub(super) fn check_statement(
     ) {
         return Ok(());
     }
-    let effects = Effects::of(row)
-        .map_err(|_| SinkError::new(&NO_STREAM, "the record of a rename is malformed"))?
-        .unwrap_or_default();
-    let objects = effects.objects.iter().filter(|it| !it.is_uncapturable);
-    let tables = objects.filter_map(Object::relation);
-    for name in tables.filter(|it| rules.selects(it)) {
+    for name in selected_tables(rules, row)? {
         if let Statement::RenameColumn { from, to } = statement
             && rules.hides(&name, from)
             && !rules.hides(&name, to)

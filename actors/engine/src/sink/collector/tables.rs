@@ -10,6 +10,7 @@ use pgcapture_values::Types;
 
 use crate::{
     apply::table::FIRST_USER_OID,
+    decode::relations::Operation,
     delivery::schemas::Statement,
     dump::TableName,
     sink::{
@@ -46,10 +47,37 @@ struct Entry {
     key: Vec<String>,
     /// A column of `key` was dropped or renamed while the table had no key. Another column may take its name.
     has_lost_key_column: bool,
+    key_state: KeyState,
     /// Only deletes have had this schema. The catalog may have columns that were added after them.
     is_unconfirmed: bool,
     /// Built for the first row that the sink writes, so that skipped rows cannot violate a rule.
     mapping: Option<Arc<Mapping>>,
+}
+
+/// Whether the last statement has left the table a key. A row cannot show that, because it may carry a later key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum KeyState {
+    Kept,
+    Dropped,
+    /// Rows have changed since the key was dropped, so they cannot be applied by key.
+    DroppedWithRows,
+}
+
+/// The kind of message that brings a schema or needs a mapping.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Carrier {
+    Statement,
+    Delete,
+    Other,
+}
+
+impl Carrier {
+    pub(super) const fn of_row(operation: Operation) -> Self {
+        match operation {
+            Operation::Delete => Self::Delete,
+            Operation::Insert | Operation::Update => Self::Other,
+        }
+    }
 }
 
 /// How a schema differs from the previous one with its name or OID.
@@ -64,6 +92,8 @@ pub(super) enum Difference {
     Relabelled,
     /// The key has other columns, or they have other names or another order.
     Rekeyed,
+    /// The key has the same columns, but some rows have other key values in the target.
+    KeyValues,
     /// A statement has set the key, and the session has not seen the previous one.
     MaybeRekeyed,
     Other,
@@ -157,8 +187,8 @@ impl Tables {
         self.names.get(&oid)
     }
 
-    /// Records a schema. `is_unconfirmed` is set if it arrived with a DELETE.
-    pub(super) fn set(&mut self, schema: &TableSchema, is_unconfirmed: bool) -> Difference {
+    /// Records a schema.
+    pub(super) fn set(&mut self, schema: &TableSchema, carrier: Carrier) -> Difference {
         self.derive_types(schema);
         let name = TableName {
             schema: schema.schema.clone(),
@@ -177,8 +207,13 @@ impl Tables {
         let key = schema.columns.iter().filter(|it| it.key_position > 0);
         let key: BTreeMap<_, _> = key.map(|it| (it.key_position, it.name.clone())).collect();
         let mut key = Vec::from_iter(key.into_values());
-        let mut has_lost_key_column = false;
+        let (mut has_lost_key_column, mut key_state) = (false, KeyState::Kept);
         if let Some(before) = tables.get(&name.table).filter(|it| !it.key.is_empty()) {
+            key_state = match (carrier, key.is_empty(), before.key_state) {
+                (Carrier::Statement, false, _) => KeyState::Kept,
+                (Carrier::Statement, true, KeyState::Kept) => KeyState::Dropped,
+                (_, _, state) => state,
+            };
             if key.is_empty() {
                 key.clone_from(&before.key);
                 let exists = |name: &String| schema.columns.iter().any(|it| it.name == *name);
@@ -187,13 +222,19 @@ impl Tables {
                 && difference == Difference::Other
             {
                 difference = Difference::Rekeyed;
+            } else if (carrier, difference) == (Carrier::Statement, Difference::Other)
+                && (before.key_state == KeyState::DroppedWithRows
+                    || has_reformatted_key(&before.schema, schema))
+            {
+                difference = Difference::KeyValues;
             }
         }
         let entry = Entry {
             schema: schema.clone(),
             key,
             has_lost_key_column,
-            is_unconfirmed,
+            key_state,
+            is_unconfirmed: carrier == Carrier::Delete,
             mapping: None,
         };
         let is_new = tables.insert(name.table, entry).is_none();
@@ -228,7 +269,7 @@ impl Tables {
     pub(super) fn mapping(
         &mut self,
         (schema, table): (&str, &str),
-        is_delete: bool,
+        carrier: Carrier,
         build: impl FnOnce(Table, bool) -> Result<Mapping, SinkError>,
     ) -> Result<Option<(Arc<Mapping>, bool)>, SinkError> {
         let Some(entry) = self
@@ -238,7 +279,10 @@ impl Tables {
         else {
             return Ok(None);
         };
-        if entry.is_unconfirmed && !is_delete {
+        if entry.key_state == KeyState::Dropped && carrier != Carrier::Statement {
+            entry.key_state = KeyState::DroppedWithRows;
+        }
+        if entry.is_unconfirmed && carrier != Carrier::Delete {
             (entry.is_unconfirmed, entry.mapping) = (false, None);
         }
         if let Some(mapping) = &entry.mapping {
@@ -253,6 +297,22 @@ impl Tables {
         entry.mapping = Some(Arc::clone(&mapping));
         Ok(Some((mapping, true)))
     }
+}
+
+/// Returns whether a key column has got a type that prints the same stored values differently. Other such changes of a type
+/// rewrite the table, which is reported.
+fn has_reformatted_key(previous: &TableSchema, schema: &TableSchema) -> bool {
+    let (timestamp, timestamptz, cidr, inet) = (1114, 1184, 650, 869);
+    let changes = [
+        (timestamp, timestamptz),
+        (timestamptz, timestamp),
+        (cidr, inet),
+    ];
+    let mut key = schema.columns.iter().filter(|it| it.key_position > 0);
+    key.any(|after| {
+        let before = previous.columns.iter().find(|it| it.name == after.name);
+        before.is_some_and(|it| changes.contains(&(it.base_type_oid, after.base_type_oid)))
+    })
 }
 
 fn difference(previous: &TableSchema, schema: &TableSchema) -> Difference {

@@ -152,7 +152,7 @@ impl Session {
         };
         let position = position.map(|lsn| Checkpoint::new(Lsn(lsn), 1));
         let mut collector = Collector::new(collecting, position);
-        collector.tables.set(&users(), false);
+        collector.tables.set(&users(), Carrier::Other);
         Self { collector, lsn: 0 }
     }
 
@@ -688,7 +688,7 @@ fn an_insert_without_its_toasted_values_is_reported() {
 fn insert_numbers(session: &mut Session, count: i32) -> CaptureMessage {
     let columns = [("id", INT8), ("name", TEXT), ("bio", 1231)];
     let tables = &mut session.collector.tables;
-    tables.set(&schema("users", 1, &columns), false);
+    tables.set(&schema("users", 1, &columns), Carrier::Other);
     let header = [1, 0, 1700, count, 1].map(i32::to_be_bytes).concat();
     let number = [0, 10, 1, 2_500, 0, 0, 1].map(i16::to_be_bytes).concat();
     let array = [header, number.repeat(count.try_into().unwrap())].concat();

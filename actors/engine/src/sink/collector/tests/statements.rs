@@ -89,6 +89,37 @@ fn a_new_key_column_with_the_name_of_a_dropped_one_needs_a_resync() {
 }
 
 #[test]
+fn a_key_type_that_prints_differently_needs_a_resync() {
+    for (types, count) in [([1114, 1184], 1), ([650, 869], 1), ([23, INT8], 0)] {
+        let steps = types.map(|oid| {
+            let mut table = schema("t", 9, &[("id", oid)]);
+            table.columns[0].base_type_oid = oid;
+            statement(table)
+        });
+        assert_eq!(Session::new(&[]).requests(steps).len(), count, "{types:?}");
+    }
+}
+
+#[test]
+fn a_key_that_returns_needs_a_resync_only_if_rows_have_changed_without_it() {
+    for follows in [false, true] {
+        for rows in [0, 1] {
+            let mut keyless = users();
+            keyless.columns[0].key_position = 0;
+            let mut session = Session::with(&[], follows, None);
+            let mut steps = vec![statement(users()), statement(keyless)];
+            steps.extend((0..rows).map(insert));
+            steps.push(statement(users()));
+            assert_eq!(
+                session.requests(steps).len(),
+                usize::from(rows > 0),
+                "{follows}"
+            );
+        }
+    }
+}
+
+#[test]
 fn another_order_of_the_key_columns_needs_a_resync() {
     let steps = [[1, 2], [2, 1]].map(|positions| {
         let mut table = schema("t", 9, &[("a", INT8), ("b", INT8)]);
