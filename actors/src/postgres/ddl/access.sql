@@ -226,7 +226,8 @@ BEGIN
     FOR object IN SELECT 'FUNCTION ' || oid::regprocedure FROM pg_proc
         WHERE pronamespace = 'pgcapture'::regnamespace AND proowner <> definer AND pgcapture.is_recent(xmin)
         AND pg_get_userbyid(proowner) = current_user
-        UNION ALL SELECT 'SEQUENCE ' || oid::regclass FROM pg_class WHERE oid = 'pgcapture.ddl_own'::regclass AND relowner <> definer
+        UNION ALL SELECT 'SEQUENCE ' || oid::regclass FROM pg_class
+        WHERE relnamespace = 'pgcapture'::regnamespace AND relname IN ('ddl_own', 'ddl_nested') AND relowner <> definer
     LOOP
         EXECUTE format('ALTER %s OWNER TO %s', object, definer);
     END LOOP;

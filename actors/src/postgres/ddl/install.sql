@@ -72,8 +72,10 @@ COMMENT ON COLUMN pgcapture.ddl_logs.statement IS
 -- the middle of the message; the value that a session has of a sequence stays.
 CREATE SEQUENCE IF NOT EXISTS pgcapture.ddl_place;
 
--- A session's value identifies the statement that run_own() is running. Unlike a setting, the application cannot change it.
+-- A session's values of these sequences vouch for settings, which the application can change. The first is for the statement
+-- that run_own() is running. The second is for the place in a function's text that running_statement() has set last.
 CREATE SEQUENCE IF NOT EXISTS pgcapture.ddl_own;
+CREATE SEQUENCE IF NOT EXISTS pgcapture.ddl_nested;
 
 -- Which new tables a publication gets at once, as patterns of LIKE.
 CREATE TABLE IF NOT EXISTS pgcapture.ddl_patterns (
@@ -320,6 +322,24 @@ BEGIN
 END
 $function$;
 
+-- Returns a sequence value above 1 that identifies some texts during the client's current message.
+CREATE OR REPLACE FUNCTION pgcapture.mark_of(parts text[])
+RETURNS bigint LANGUAGE sql STABLE AS $function$
+    SELECT (('x' || encode(substr(sha256(
+        convert_to(parts::text || extract(epoch FROM statement_timestamp()), getdatabaseencoding())), 1, 8), 'hex'))::bit(64)::bigint | 2)
+        & 9223372036854775807
+$function$;
+
+-- Returns the value that this session has given a sequence, or 1.
+CREATE OR REPLACE FUNCTION pgcapture.session_mark(sequence_id regclass)
+RETURNS bigint LANGUAGE plpgsql AS $function$
+BEGIN
+    RETURN currval(sequence_id);
+EXCEPTION WHEN object_not_in_prerequisite_state THEN
+    RETURN 1;
+END
+$function$;
+
 -- Tells whether a statement of a message ends just before `place`.
 CREATE OR REPLACE FUNCTION pgcapture.is_boundary(message text, place int, has_escapes boolean)
 RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS $function$
@@ -415,11 +435,8 @@ BEGIN
         setting := 'pgcapture.place_' || md5(message);
         place := coalesce(substring(current_setting(setting, true) FROM '^[0-9]{1,9}$')::int, 1);
         -- The caller of another role's function can change the setting, and could point it into an argument.
-        IF place <> 1 AND NOT EXISTS (
-            SELECT FROM pg_roles WHERE rolname = current_setting('pgcapture.caller_role') AND pg_has_role(session_user, oid, 'MEMBER'))
-            AND NOT pgcapture.is_boundary(message, place, has_escapes)
-        THEN
-            place := 1;
+        IF place <> 1 AND pgcapture.session_mark('pgcapture.ddl_nested'::regclass) <> pgcapture.mark_of(ARRAY[setting, place::text]) THEN
+            place := CASE WHEN pgcapture.is_boundary(message, place, has_escapes) THEN place ELSE 1 END;
         END IF;
     END IF;
     SELECT * INTO found FROM pgcapture.next_statement(message, tag, has_escapes, place);
@@ -435,7 +452,8 @@ BEGIN
     ELSIF caller IS NULL THEN
         PERFORM setval('pgcapture.ddl_place', (mark << 30) | found.place);
     ELSE
-        PERFORM set_config(setting, found.place::text, true);
+        PERFORM set_config(setting, found.place::text, true),
+            setval('pgcapture.ddl_nested', pgcapture.mark_of(ARRAY[setting, found.place::text]));
     END IF;
 END
 $function$;

@@ -85,8 +85,8 @@ BEGIN
         ORDER BY depth DESC LIMIT 1
     LOOP
         -- One statement can report thousands of partitions.
-        CONTINUE WHEN current_setting('pgcapture.reported_parent', true) = parent::text;
-        PERFORM set_config('pgcapture.reported_parent', parent::text, true);
+        CONTINUE WHEN current_setting('pgcapture.reported_parent', true) = parent::regclass::text;
+        PERFORM set_config('pgcapture.reported_parent', parent::regclass::text, true);
         PERFORM pgcapture.tell_of_table('table_stale', parent, ''::text);
     END LOOP;
 END

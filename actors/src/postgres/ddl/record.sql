@@ -57,18 +57,7 @@ $function$;
 -- Identifies the statement that the settings describe as ours.
 CREATE OR REPLACE FUNCTION pgcapture.own_statement_mark()
 RETURNS bigint LANGUAGE sql AS $function$
-    SELECT (hashtextextended(current_setting('pgcapture.own_statement') || current_setting('pgcapture.own_line'), 0) | 2)
-        & 9223372036854775807
-$function$;
-
--- Returns the mark of the statement that run_own() is running, or 1.
-CREATE OR REPLACE FUNCTION pgcapture.own_mark()
-RETURNS bigint LANGUAGE plpgsql AS $function$
-BEGIN
-    RETURN currval('pgcapture.ddl_own');
-EXCEPTION WHEN object_not_in_prerequisite_state THEN
-    RETURN 1;
-END
+    SELECT pgcapture.mark_of(ARRAY[current_setting('pgcapture.own_statement'), current_setting('pgcapture.own_line')])
 $function$;
 
 -- Tells whether run_own() has sent the running statement. `stack` is the PG_CONTEXT of an event trigger.
@@ -83,7 +72,7 @@ BEGIN
     RETURN current_setting('pgcapture.caller_role') = current_user
         -- The second line quotes the running statement. For DDL in a trigger that ours has fired, it quotes that DDL.
         AND position(current_setting('pgcapture.own_line') IN split_part(stack, E'\n', 2)) > 0
-        AND pgcapture.own_mark() = pgcapture.own_statement_mark();
+        AND pgcapture.session_mark('pgcapture.ddl_own'::regclass) = pgcapture.own_statement_mark();
 END
 $function$;
 
@@ -120,7 +109,7 @@ DECLARE
     -- A trigger of the application can run DDL during another call.
     outer_statement constant text := coalesce(current_setting('pgcapture.own_statement', true), '');
     outer_line constant text := coalesce(current_setting('pgcapture.own_line', true), '');
-    outer_mark constant bigint := pgcapture.own_mark();
+    outer_mark constant bigint := pgcapture.session_mark('pgcapture.ddl_own'::regclass);
     hides boolean := replication_role <> 'replica' AND EXISTS (
         SELECT FROM pg_event_trigger JOIN pg_proc f ON f.oid = evtfoid
         WHERE evtenabled = 'O' AND pronamespace <> 'pgcapture'::regnamespace);
@@ -144,7 +133,10 @@ BEGIN
     PERFORM set_config('pgcapture.own_line', outer_line, true);
     PERFORM setval('pgcapture.ddl_own', outer_mark);
     RETURN true;
-EXCEPTION WHEN OTHERS THEN
+EXCEPTION WHEN query_canceled OR assert_failure THEN
+    PERFORM setval('pgcapture.ddl_own', outer_mark);
+    RAISE;
+WHEN OTHERS THEN
     PERFORM setval('pgcapture.ddl_own', outer_mark);
     IF SQLSTATE IN ('55P03', '40P01') THEN -- lock_not_available, deadlock_detected
         PERFORM set_config('pgcapture.postponed', 'on', true);

@@ -45,10 +45,10 @@ BEGIN
             'is_our_publication', 'is_own_statement', 'is_own_write', 'is_recent',
             'is_replaying', 'is_selected', 'is_temporary', 'keep_unseen_writable', 'keep_writable', 'key_names_correction',
             'leaves', 'like_correction', 'listing_publications', 'lock_for_removal', 'locked_publications', 'lost_keys_correction',
-            'main_publication', 'maintain', 'make_acceptable', 'makes_nothing', 'makes_temporary', 'may_delete_membership',
-            'may_have_truncated', 'move_table', 'move_tables', 'next_statement', 'not_null_correction',
+            'main_publication', 'maintain', 'make_acceptable', 'makes_nothing', 'makes_temporary', 'mark_of',
+            'may_delete_membership', 'may_have_truncated', 'move_table', 'move_tables', 'next_statement', 'not_null_correction',
             'not_null_preparation', 'note_caller', 'note_files', 'note_grantees', 'note_shadowing', 'notify_client',
-            'only_casts', 'own_mark', 'own_statement_mark', 'owner_set_by',
+            'only_casts', 'own_statement_mark', 'owner_set_by',
             'owns_object', 'plain_parts', 'publish_later', 'publish_new_table', 'publish_table',
             'published_parents', 'published_schemas', 'readers',
             'record_ddl', 'recorded_count', 'recover_files', 'remember_grantees', 'remember_identity', 'remember_owners',
@@ -56,7 +56,7 @@ BEGIN
             'report_conversion', 'report_failure', 'report_made', 'report_missed', 'report_parents',
             'report_relabelled', 'report_replayed', 'report_schema_members', 'report_stale', 'report_type_users', 'republish_table', 'resume_table',
             'revoked_tables', 'run_own', 'running_statement',
-            'runs_script', 'send_stale', 'sequence_names_correction',
+            'runs_script', 'send_stale', 'sequence_names_correction', 'session_mark',
             'set_patterns', 'settings_preparation', 'shadowing_setting', 'source_publications', 'spares',
             'statement_of_function',
             'suspend_table', 'table_schemas', 'take_over', 'tell_of_altered_table', 'tell_of_table', 'touched_objects',
@@ -77,7 +77,7 @@ BEGIN
         END LOOP;
     END IF;
     DROP TABLE IF EXISTS pgcapture.ddl_logs, pgcapture.ddl_patterns, pgcapture.ddl_state;
-    DROP SEQUENCE IF EXISTS pgcapture.ddl_place, pgcapture.ddl_own;
+    DROP SEQUENCE IF EXISTS pgcapture.ddl_place, pgcapture.ddl_own, pgcapture.ddl_nested;
     FOR made IN SELECT unnest(ours)::regprocedure LOOP
         EXECUTE 'DROP FUNCTION ' || made;
     END LOOP;
