@@ -15,7 +15,7 @@ use pgcapture_engine::{
 
 use super::{
     Connection, PgError, Row,
-    event_triggers::{FIRES_ON_REPLICA, scripts_query},
+    event_triggers::{ENABLED, FIRES_ON_REPLICA, scripts_query},
     quote_literal,
 };
 
@@ -159,7 +159,12 @@ async fn confirm(
     if differences.iter().all(|it| it.probes().is_none()) {
         return Ok(differences);
     }
-    let prepare = BEFORE_PROBES.replace("/* event triggers */", &scripts_query(FIRES_ON_REPLICA));
+    let prepare = BEFORE_PROBES
+        .replace("/* event triggers */", &scripts_query(FIRES_ON_REPLICA))
+        .replace(
+            "/* remaining triggers */",
+            &format!("{ENABLED} AND {FIRES_ON_REPLICA}"),
+        );
     let prepare = format!("{begin}; {SETTINGS}; {SUPPRESS_EVENT_TRIGGERS};\n{prepare}");
     let confirmed = async {
         on_replica.batch_execute(&prepare).await?;

@@ -8,6 +8,7 @@ DECLARE
 BEGIN
     FOR written IN SELECT DISTINCT tgrelid FROM pg_trigger g JOIN pg_class c ON c.oid = tgrelid
         WHERE tgdeferrable AND tgfoid >= 16384 AND (tgenabled IN ('A', 'R') OR age(g.xmin) <= 0) AND relkind = 'r'
+        AND pg_has_role(relowner, 'USAGE')
         AND tgrelid IN (SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock')
     LOOP
         BEGIN

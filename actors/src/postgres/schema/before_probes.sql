@@ -6,6 +6,10 @@ DECLARE
     statement text;
 BEGIN
     EXECUTE (SELECT disable FROM (/* event triggers */) scripts);
+    -- An event trigger that this role cannot disable might reject the drops.
+    IF EXISTS (SELECT /* remaining triggers */) THEN
+        RETURN;
+    END IF;
     FOR statement IN
         SELECT format('ALTER DOMAIN %s DROP CONSTRAINT IF EXISTS %I', contypid::regtype, conname)
         FROM pg_constraint JOIN pg_type t ON t.oid = contypid
