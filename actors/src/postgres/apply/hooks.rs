@@ -31,7 +31,7 @@ const FIRING: &str = "SELECT tableoid AS classid, oid AS objid, xmin AS written,
       FROM pg_event_trigger e JOIN pg_proc f ON f.oid = evtfoid JOIN pg_namespace n ON n.oid = pronamespace \
       WHERE evtenabled IN ('A', 'R') AND nspname <> 'pgcapture'";
 
-const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.hooks \
+pub(in crate::postgres) const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.hooks \
      (classid oid, objid oid, is_of_source boolean NOT NULL, PRIMARY KEY (classid, objid))";
 
 const IDENTITY: &str = "kind || ' ' || (pg_identify_object(classid, objid, 0)).identity";
@@ -67,6 +67,24 @@ pub(crate) async fn hooks_of_source(source: &mut Connection) -> Result<Vec<Strin
     // The name of a concurrently dropped hook is NULL.
     let names: Vec<Option<String>> = source.query_column(&sql, &[]).await?;
     Ok(names.into_iter().flatten().collect())
+}
+
+pub(in crate::postgres) async fn has_unknown_hooks(
+    connection: &mut Connection,
+) -> Result<bool, PgError> {
+    let mut sql = format!("SELECT 1 FROM ({FIRING}) h WHERE root = objid");
+    if has_table(connection, "pgcapture.hooks").await? {
+        sql.push_str(" AND (classid, objid) NOT IN (SELECT classid, objid FROM pgcapture.hooks)");
+    }
+    Ok(!connection.query(&sql, &[]).await?.is_empty())
+}
+
+/// Returns the statement that records each unknown hook. `$1` is the result of [`hooks_of_source`].
+pub(in crate::postgres) fn classify_sql() -> String {
+    format!(
+        "INSERT INTO pgcapture.hooks SELECT classid, objid, {IDENTITY} = ANY ($1) FROM ({FIRING}) h \
+         WHERE root = objid ON CONFLICT DO NOTHING"
+    )
 }
 
 /// Reads the source's hooks on a replica. Call only while no hook is muted.
@@ -109,13 +127,7 @@ impl Session {
     /// Returns whether there are hooks of unknown origin. That happens if the replica predates
     /// `pgcapture.hooks`, was the source before a switchover, or has been given a hook of its own.
     pub(crate) async fn has_unknown_hooks(&mut self) -> Result<bool, PgError> {
-        let mut sql = format!("SELECT 1 FROM ({FIRING}) h WHERE root = objid");
-        if has_table(&mut self.connection, "pgcapture.hooks").await? {
-            sql.push_str(
-                " AND (classid, objid) NOT IN (SELECT classid, objid FROM pgcapture.hooks)",
-            );
-        }
-        Ok(!self.connection.query(&sql, &[]).await?.is_empty())
+        has_unknown_hooks(&mut self.connection).await
     }
 
     /// Classifies each unknown hook as the source's if the source has a hook of the same name, and
@@ -124,11 +136,9 @@ impl Session {
         self.connection
             .batch_execute(&create_missing_sql("hooks", TABLE))
             .await?;
-        let sql = format!(
-            "INSERT INTO pgcapture.hooks SELECT classid, objid, {IDENTITY} = ANY ($1) FROM ({FIRING}) h \
-             WHERE root = objid ON CONFLICT DO NOTHING"
-        );
-        self.connection.execute(&sql, &[&of_source]).await
+        self.connection
+            .execute(&classify_sql(), &[&of_source])
+            .await
     }
 
     /// Records the hooks that a replayed statement has created, and reloads all hooks.

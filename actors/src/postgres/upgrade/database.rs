@@ -8,7 +8,10 @@ use tokio::time::sleep;
 
 use crate::postgres::{
     Config, Connection, Parameter, PgError, Replication,
-    apply::position::{self, Position, PositionError},
+    apply::{
+        hooks,
+        position::{self, Position, PositionError},
+    },
     catalog,
     event_triggers::{FIRES_ON_REPLICA, scripts_query},
     history::switches,
@@ -316,6 +319,18 @@ impl Database {
             self.run("ROLLBACK").await?;
         }
         created
+    }
+
+    /// Records which of this database's triggers and rules came from `next_source`. They are matched by name, so call this
+    /// before `next_source` accepts a migration.
+    pub async fn classify_hooks(&mut self, next_source: &mut Self) -> Result<(), PgError> {
+        if !hooks::has_unknown_hooks(&mut self.connection).await? {
+            return Ok(());
+        }
+        let of_source = hooks::hooks_of_source(&mut next_source.connection).await?;
+        let (insert, parameters): (_, &[&dyn Parameter]) = (hooks::classify_sql(), &[&of_source]);
+        self.create_pgcapture_objects(hooks::TABLE, Some((insert.as_str(), parameters)))
+            .await
     }
 
     /// Analyzes the tables that have no statistics, so that the application's first queries get

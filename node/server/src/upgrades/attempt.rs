@@ -371,6 +371,9 @@ impl Run {
         let sequences = copy_sequences(from.connection(), to.connection());
         journal.step("set the sequences", sequences).await?;
         let reverse = async {
+            if self.switchover.kind != SwitchoverKind::Rehearsal {
+                Box::pin(from.classify_hooks(to)).await?;
+            }
             from.follow_from(&pair.replica.log_id(), &drained).await?;
             to.create_slot(&pair.source.slot).await
         };

@@ -183,6 +183,24 @@ async fn the_catalog_poll_gives_way_to_a_locked_table() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_trigger_stays_muted_if_its_table_is_renamed_right_after_a_cutover() -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE audit (id uuid PRIMARY KEY DEFAULT gen_random_uuid()); \
+         CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO public.audit DEFAULT VALUES; RETURN NULL; END'; \
+         CREATE TRIGGER audit AFTER INSERT ON t FOR EACH ROW EXECUTE FUNCTION audit(); ALTER TABLE t ENABLE ALWAYS TRIGGER audit";
+    let (harness, new) = upgrading(schema).await?;
+    assert_equal_after("cutover", &harness, &new, "SELECT count(*) FROM audit").await?;
+    new.sql("ALTER TABLE t RENAME TO u; INSERT INTO u VALUES (1)")
+        .await?;
+    let old = &harness.server;
+    old.until("TABLE u", "1").await?;
+    assert_eq!(old.value("SELECT count(*) FROM audit").await?, "1");
+    // The applier may start after the rename, so the record must be older than the first table that it creates.
+    let precedes_applier = "SELECT bool_and(age(h.xmin) > age(y.xmin)) FROM pgcapture.hooks h, pg_type y WHERE typname = 'stale_tables'";
+    assert_eq!(old.value(precedes_applier).await?, "t");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_detached_partition_has_the_same_foreign_keys_on_each_major() -> Result<()> {
     let schema = "CREATE TABLE referenced (id int PRIMARY KEY) PARTITION BY RANGE (id); \
          CREATE TABLE low PARTITION OF referenced FOR VALUES FROM (0) TO (10); CREATE TABLE plain (id int PRIMARY KEY); \
