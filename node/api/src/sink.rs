@@ -25,7 +25,7 @@ pub struct SinkView {
     pub node: Option<String>,
     /// The checkpoint up to which the target has every change.
     pub position: Option<String>,
-    /// `None` if no reachable node runs the sink.
+    /// `None` if no reachable node runs the sink, or if its change log does not respond in time.
     pub lag_bytes: Option<u64>,
     /// The age of the oldest change that the sink has received and not yet written. `None` unless
     /// the sink is running or retrying, because it receives no changes otherwise.
@@ -109,6 +109,7 @@ impl From<Sink> for SinkView {
         let state = sink.state();
         let is_receiving = matches!(state, SinkState::Running | SinkState::Retrying);
         let lag = Duration::from_micros(sink.lag_micros);
+        let is_measured = state != SinkState::Unavailable && !sink.lag_unknown;
         Self {
             name: sink.name,
             source: sink.source,
@@ -117,7 +118,7 @@ impl From<Sink> for SinkView {
             state,
             node: non_empty(sink.node),
             position: non_empty(sink.position),
-            lag_bytes: (state != SinkState::Unavailable).then_some(sink.lag_bytes),
+            lag_bytes: is_measured.then_some(sink.lag_bytes),
             lag_seconds: is_receiving.then_some(lag.as_secs_f64()),
             rows: sink.rows,
             dead_letters: sink.dead_letters,

@@ -176,6 +176,9 @@ mod tests {
         let mut not_received = running();
         not_received.lag_bytes = 1;
         assert!(!SinkView::from(not_received).reaches(Until::CaughtUp));
+        let mut not_measured = running();
+        not_measured.lag_unknown = true;
+        assert!(!SinkView::from(not_measured).reaches(Until::CaughtUp));
     }
 
     #[test]

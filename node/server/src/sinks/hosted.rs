@@ -290,7 +290,7 @@ impl Sinks {
             node: self.services.owners.node(),
             status: self.status(&sink.name, state),
             has_command: self.commands.is_busy(&sink.name),
-            lag_bytes: lags.get(&sink.subscription()).copied().unwrap_or(0),
+            lag_bytes: lags.get(&sink.subscription()).copied(),
             now: clock::now(),
         };
         view::sink(sink, state, observed)

@@ -35,7 +35,7 @@ pub(super) struct Observed<'a> {
     pub(super) status: Option<Status>,
     /// Whether this node is running a command for the sink.
     pub(super) has_command: bool,
-    pub(super) lag_bytes: u64,
+    pub(super) lag_bytes: Option<u64>,
     pub(super) now: PgTime,
 }
 
@@ -72,7 +72,8 @@ pub(super) fn sink(stored: &StoredSink, state: &State, observed: Observed<'_>) -
         error: error.map(|error| trouble(&stored.name, &error)),
         failing_since: status.failing_since.map_or(0, PgTime::unix_micros),
         position: position.map(|it| it.to_string()).unwrap_or_default(),
-        lag_bytes: observed.lag_bytes,
+        lag_bytes: observed.lag_bytes.unwrap_or(0),
+        lag_unknown: observed.lag_bytes.is_none(),
         lag_micros: lag.and_then(|it| u64::try_from(it).ok()).unwrap_or(0),
         rows: status.row_count,
         dead_letters: status.dead_letter_count,
@@ -230,7 +231,7 @@ mod tests {
             node: "n1",
             status,
             has_command,
-            lag_bytes: 5,
+            lag_bytes: Some(5),
             now: PgTime(1_000),
         };
         sink(&stored(&state), &state, observed)
