@@ -99,14 +99,7 @@ pub async fn lock(connection: &mut Connection) -> Result<(), PositionError> {
     if connection.query_value::<bool>(&try_lock, &[]).await? {
         return Ok(());
     }
-    let holder = format!(
-        "SELECT current_database() AS database, l.pid, a.application_name FROM (SELECT {LOCK_KEY} AS key) k \
-         LEFT JOIN pg_locks l ON l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 \
-         AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
-         AND (l.classid::bigint << 32) | l.objid::bigint = k.key \
-         LEFT JOIN pg_stat_activity a ON a.pid = l.pid LIMIT 1"
-    );
-    let row = connection.query_one(&holder, &[]).await?;
+    let row = connection.query_one(&holder_sql(), &[]).await?;
     let backend_pid: Option<i32> = row.get("pid")?;
     let application: Option<String> = row.get("application_name")?;
     Err(PositionError::Held {
@@ -118,6 +111,22 @@ pub async fn lock(connection: &mut Connection) -> Result<(), PositionError> {
         },
         backend_pid: backend_pid.unwrap_or(0),
     })
+}
+
+/// Returns whether any session holds the [`lock`], without taking it.
+pub(in crate::postgres) async fn is_locked(connection: &mut Connection) -> Result<bool, PgError> {
+    let row = connection.query_one(&holder_sql(), &[]).await?;
+    Ok(row.get::<Option<i32>>("pid")?.is_some())
+}
+
+fn holder_sql() -> String {
+    format!(
+        "SELECT current_database() AS database, l.pid, a.application_name FROM (SELECT {LOCK_KEY} AS key) k \
+         LEFT JOIN pg_locks l ON l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 \
+         AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
+         AND (l.classid::bigint << 32) | l.objid::bigint = k.key \
+         LEFT JOIN pg_stat_activity a ON a.pid = l.pid LIMIT 1"
+    )
 }
 
 /// Like [`lock`], but terminates a holder that this node has abandoned: the process `former`, or a session of the same job and

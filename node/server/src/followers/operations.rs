@@ -26,6 +26,9 @@ use crate::sources::{SourceError, SourcePlan};
 /// Timeout for removing pgcapture's objects from a replica's database, which may be unreachable.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// How long a pause waits for the applier's session to end.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The result of adding a logical replica.
 #[derive(Clone, Debug)]
 pub struct AddedFollower {
@@ -154,12 +157,36 @@ impl Followers {
     ///
     /// Fails if the replica does not exist or the command cannot be committed.
     pub async fn act(&self, name: &str, action: FollowerAction) -> Result<Follower, SourceError> {
+        let is_pause = matches!(action, FollowerAction::Pause);
         let command = Command::ActOnFollower {
             name: name.to_owned(),
             action,
         };
         self.consensus.propose(command).await?;
-        Ok(self.state().follower(name)?.clone())
+        let follower = self.state().follower(name)?.clone();
+        if is_pause {
+            self.wait_for_applier_exit(&follower).await;
+        }
+        Ok(follower)
+    }
+
+    /// Asks the replica's database, because the applier may run on another node and its last commit may be in flight. A replica
+    /// that is unreachable must still be pausable, so a failure is only logged.
+    async fn wait_for_applier_exit(&self, follower: &Follower) {
+        let wait = Box::pin(async {
+            let mut database = Database::connect(&self.connection_of(follower)?).await?;
+            Ok::<_, SourceError>(database.wait_for_applier_exit().await?)
+        });
+        let cause = match timeout(PAUSE_TIMEOUT, wait).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => with_causes(&error),
+            Err(_elapsed) => format!("timed out after {PAUSE_TIMEOUT:?}"),
+        };
+        tracing::warn!(
+            replica = follower.name,
+            cause,
+            "paused a logical replica, but cannot confirm that its applier's session has ended"
+        );
     }
 
     /// Describes what [`Self::remove`] will do.

@@ -59,6 +59,23 @@ async fn skip_leaves_out_one_statement_or_change_and_nothing_else() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn pause_returns_after_the_appliers_session_has_ended() -> Result<()> {
+    let pair = Pair::of(TABLES, "").await?;
+    pair.follow("").await?;
+    // A session that waits for a lock notices its client's disconnect only at its next check.
+    let blocker = pair.replica.session("postgres").await?;
+    blocker.sql("BEGIN; LOCK a").await?;
+    pair.harness.server.sql("UPDATE a SET v = 'new'").await?;
+    let waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted";
+    pair.replica.until(waiting, "1").await?;
+    pair.harness.node.run("replica pause r1").await?;
+    assert_eq!(blocker.value(waiting).await?, "0");
+    blocker.sql("COMMIT").await?;
+    pair.harness.node.run("replica resume r1").await?;
+    pair.until_equal().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn recopy_replaces_the_rows_of_a_running_a_halted_and_a_paused_replica() -> Result<()> {
     let pair = Pair::of(TABLES, "").await?;
     pair.follow("").await?;
