@@ -17,6 +17,10 @@ pub(super) const DATABASE: &str = "shop";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
+/// `REASSIGN OWNED` takes no lock before it looks up its roles. In an open transaction it can therefore find a role that another
+/// session has dropped, depending on what the session has cached. A cache miss makes the session read its invalidations.
+const REFRESH_CACHES: &str = "SELECT to_regrole('absent_' || md5(random()::text))";
+
 #[derive(Clone, Debug)]
 pub(super) enum Outcome {
     /// The row count of each statement.
@@ -103,6 +107,12 @@ impl Clients {
             self.pids.join(", ")
         );
         let client = &self.session(message.session)?.client;
+        if message.sql.contains("REASSIGN OWNED") {
+            match client.batch_execute(REFRESH_CACHES).await {
+                Err(error) if error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION) => {}
+                result => result.context("refresh the session's caches")?,
+            }
+        }
         let mut response = pin!(client.simple_query(&message.sql));
         let started = Instant::now();
         let response = loop {
