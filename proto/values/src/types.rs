@@ -32,8 +32,9 @@ impl Types {
     }
 
     /// Returns the base type of a domain, or `oid` itself for any other type.
+    #[must_use]
     #[inline]
-    pub(crate) fn base(&self, oid: u32) -> u32 {
+    pub fn base(&self, oid: u32) -> u32 {
         let mut base = oid;
         // Domains can be nested. The bound prevents an endless loop on a corrupt response.
         for _ in 0..32 {

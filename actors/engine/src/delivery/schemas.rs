@@ -152,7 +152,14 @@ impl SchemaTracker {
             let mut sent = whole.clone();
             sent.columns
                 .retain(|column| !column.generated || is_published(column));
-            if is_described || tracked.is_none_or(|it| it.must_repeat || it.sent != sent) {
+            // A row can carry a key before the statement that adds it. That statement must still be reported.
+            let was_keyless = tracked
+                .and_then(|it| it.recorded.as_ref())
+                .is_some_and(|it| !has_key(it));
+            if is_described
+                || was_keyless && has_key(&whole)
+                || tracked.is_none_or(|it| it.must_repeat || it.sent != sent)
+            {
                 described.columns.clone_from(&sent.columns);
                 changed.push(described);
             }
@@ -279,6 +286,10 @@ fn set_labels(schema: &mut TableSchema, enums: &BTreeMap<u32, Vec<String>>) -> b
         }
     }
     is_used
+}
+
+fn has_key(schema: &TableSchema) -> bool {
+    schema.columns.iter().any(|it| it.key_position > 0)
 }
 
 fn column<'a>(schema: &'a TableSchema, name: &str) -> Option<&'a ColumnSchema> {

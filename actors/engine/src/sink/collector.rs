@@ -8,8 +8,11 @@
 //! - Work ends only after a whole message, so its acknowledgement covers nothing unwritten.
 //! - After a failure, the work before the failing message is still handed out, and nothing else.
 
+mod keys;
+mod options;
 mod preview;
 mod renames;
+mod resyncs;
 mod tables;
 
 use std::{
@@ -22,10 +25,14 @@ use std::{
 use hmac::Mac as _;
 use pgcapture_proto::{
     admin::v1::TypeLayout,
-    pgcapture::{CaptureMessage, TableSchema, table_schema::Origin},
+    pgcapture::{CaptureMessage, table_schema::Origin},
 };
 
-use self::tables::{Carrier, Difference, Tables};
+pub use self::options::Collecting;
+use self::{
+    resyncs::former_name,
+    tables::{Carrier, Difference, Tables},
+};
 use super::{
     error::SinkError,
     event::{Batch, Batching, Body, DeadLetter, Event, Operation, Row, dump_version},
@@ -35,7 +42,7 @@ use super::{
     progress::Moved,
     request::{Hold, Request},
     rules::Rules,
-    settings::{OnTruncate, Settings},
+    settings::OnTruncate,
     table::Table,
 };
 use crate::{
@@ -50,7 +57,7 @@ use crate::{
     delivery::{
         filter::is_ddl_row,
         ledger::{ALL_ROWS, Ack, AckKind, Capacity},
-        schemas::Statement,
+        schemas::{Recorded, Statement},
     },
     dump::{DumpId, TableName},
     lsn::{Lsn, PgTime},
@@ -90,18 +97,6 @@ pub struct Work {
     pub ack: Option<Ack>,
     /// The commit time of the first change in `batch`.
     pub oldest_commit_time: Option<PgTime>,
-}
-
-/// The settings of a [`Collector`].
-#[derive(Debug)]
-pub struct Collecting {
-    pub settings: Settings,
-    pub batching: Batching,
-    /// Whether the sink gets [`Body::Schema`] events. It then handles renamed and replaced tables.
-    pub follows_schemas: bool,
-    /// Whether the sink itself notices a row whose unchanged values its target lacks.
-    pub fills_unchanged: bool,
-    pub mask_key: Option<Vec<u8>>,
 }
 
 #[derive(Debug)]
@@ -159,13 +154,6 @@ pub const fn window(batching: &Batching) -> Capacity {
 fn malformed() -> SinkError {
     let message = "a row of the stream is malformed or does not match its schema";
     SinkError::new(&sink::NO_STREAM, message)
-}
-
-fn former_name(schema: &TableSchema) -> Option<TableName> {
-    schema.former_name.as_ref().map(|it| TableName {
-        schema: it.schema.clone(),
-        table: it.table.clone(),
-    })
 }
 
 impl Collector {
@@ -398,7 +386,7 @@ impl Collector {
         Ok(is_barrier)
     }
 
-    /// Holds the parent of a detached partition if the statement has recorded no schema that reports it.
+    /// Holds the parent of a detached partition if the statement has not recorded its schemas, which would report it.
     fn hold_detached(
         &mut self,
         message: &Message,
@@ -408,7 +396,8 @@ impl Collector {
         let Statement::Detach { parent } = statement else {
             return Ok(());
         };
-        if message.schemas().iter().any(|it| it.lost_partition) {
+        let has_schemas = Recorded::of(row).is_some_and(|it| !it.is_incomplete);
+        if has_schemas || message.schemas().iter().any(|it| it.lost_partition) {
             return Ok(());
         }
         let tables = renames::selected_tables(&self.options.settings.rules, row)?;
@@ -526,6 +515,17 @@ impl Collector {
                               REPLICA IDENTITY FULL";
                 return self.reject(message, row, reason);
             }
+            Mapped::Withheld(name) => {
+                let (requests, after) = (&mut self.open.work.requests, message.ack.checkpoint.lsn);
+                let is_automatic = self.options.settings.resyncs_automatically;
+                let reason =
+                    "a deleted row lacks a column of the filter, because a migration followed";
+                let request = Request::new(Some(name), reason, after, is_automatic);
+                if requests.last() != Some(&request) {
+                    requests.push(request);
+                }
+                return Ok(());
+            }
             Mapped::TooLong(row, growth) => {
                 return self.reject(message, row, &self.too_long(&growth));
             }
@@ -629,7 +629,13 @@ impl Collector {
                 None => Carrier::Other,
                 Some(operation) => Carrier::of_row(operation),
             };
+            let rules = &self.options.settings.rules;
+            let previous = self.tables.schema(&name);
+            let is_refiltered = previous.is_some_and(|it| rules.has_new_filter_column(it, schema));
             let mut difference = self.tables.set(schema, carrier);
+            if is_refiltered && matches!(difference, Difference::Other | Difference::Rekeyed) {
+                difference = Difference::Refiltered;
+            }
             if !is_new {
                 continue;
             }
@@ -638,7 +644,11 @@ impl Collector {
                 former_name(schema).as_ref(),
                 &name,
             )?;
-            if let Some(statement) = statement.filter(|_| !self.options.follows_schemas)
+            // A sink that follows schemas handles the rename of a key column itself.
+            let is_followed = |it: &Statement| {
+                self.options.follows_schemas && matches!(it, Statement::RenameColumn { .. })
+            };
+            if let Some(statement) = statement.filter(|it| !is_followed(it))
                 && self
                     .tables
                     .replaces_unknown_key(statement, schema, difference)
@@ -649,7 +659,8 @@ impl Collector {
             let after = message.ack.checkpoint.lsn;
             let former_name = former_name(schema).or(known_name.filter(|it| *it != name));
             let is_moved = former_name.is_some() || difference == Difference::Replaced;
-            let request = self.request_for(schema, &name, difference, after);
+            let request =
+                resyncs::request_for(&self.options, &self.tables, schema, difference, after);
             let may_be_moved =
                 request.is_none() && (is_moved || (is_statement && difference == Difference::New));
             self.open.work.requests.extend(request);
@@ -668,55 +679,6 @@ impl Collector {
             }
         }
         Ok(self.add_barrier(message, bodies))
-    }
-
-    /// Returns the request for a table whose rows in the target no longer match its name or schema.
-    fn request_for(
-        &self,
-        schema: &TableSchema,
-        name: &TableName,
-        difference: Difference,
-        after: Lsn,
-    ) -> Option<Request> {
-        let (settings, follows) = (&self.options.settings, self.options.follows_schemas);
-        let former = former_name(schema);
-        let has_joined = former
-            .as_ref()
-            .is_some_and(|it| !settings.rules.selected(it));
-        let reason = if has_joined {
-            "the table was renamed into the sink's tables"
-        } else if !follows && (difference == Difference::Renamed || former.is_some()) {
-            "the table was renamed"
-        } else if !follows && (difference == Difference::Replaced || schema.reuses_name) {
-            "another table took its name"
-        } else if !follows && difference == Difference::Rekeyed {
-            "the table's key has other columns"
-        } else if difference == Difference::KeyValues {
-            "the table's key has another type, or rows changed while it was dropped"
-        } else if difference == Difference::MaybeRekeyed {
-            "the table's key may have other columns"
-        } else if difference == Difference::Relabelled {
-            "an enum label was renamed"
-        } else if schema.converts_rows {
-            "a statement converted the values of a column"
-        } else if self.tables.has_lost_type(schema) {
-            "values are written in binary format, because the source no longer has their type"
-        } else if schema.lost_partition {
-            return Some(Request::held(name.clone(), Hold::DetachedPartition, after));
-        } else {
-            return None;
-        };
-        // A table that the session has not seen may be a detached partition that awaits approval.
-        let is_unseen = has_joined
-            || difference == Difference::MaybeRekeyed
-            || (former.is_some() && difference == Difference::New);
-        Some(Request::for_table(
-            name.clone(),
-            is_unseen,
-            reason,
-            after,
-            settings,
-        ))
     }
 
     fn add_other(

@@ -18,6 +18,7 @@ use crate::{
     apply::change::{self, Change, Field},
     codes::sink,
     decode::relations,
+    dump::TableName,
     log::batch::MalformedBatch,
 };
 
@@ -55,6 +56,8 @@ pub(super) enum Mapped {
     Incomplete(Option<Row>, Row),
     /// The row filter depends on a value that the change does not have.
     Undecided(Row),
+    /// A delete in this table without a key, on which the row filter is undecided. It could only be written with all its values.
+    Withheld(TableName),
     /// The row's text would not fit in memory. Its columns with such values have the type `bytea`,
     /// and hashed ones are absent.
     TooLong(Row, Growth),
@@ -73,7 +76,7 @@ impl Mapping {
         let is_checked = lists_all_columns
             || source.columns.len() > source.key.len()
             || (source.oid != 0 && rules.needs_hash_key());
-        let outputs = outputs(&source, rules, is_checked).map_err(mismatch)?;
+        let outputs = outputs(&source, rules, is_checked, lists_all_columns).map_err(mismatch)?;
         let filters = rules.filters.iter();
         let filters = filters.filter(|(it, _)| it.matches(&source.name.schema, &source.name.table));
         let filters = filters.map(|(_, predicate)| predicate.bind(&source, lists_all_columns));
@@ -190,7 +193,8 @@ impl Mapping {
                 None if !self.source.key.is_empty() => {
                     Mapped::One(self.row(operation, new, self.key_only(&old)))
                 }
-                Some(true) | None => Mapped::One(self.row(operation, new, old)),
+                None => Mapped::Withheld(self.source.name.clone()),
+                Some(true) => Mapped::One(self.row(operation, new, old)),
             },
             Operation::Insert | Operation::Read => match self.matches(&new) {
                 Some(true) => match self.row(operation, new, Cells::default()) {
@@ -465,6 +469,7 @@ fn outputs(
     table: &Table,
     rules: &Rules,
     is_checked: bool,
+    lists_all_columns: bool,
 ) -> Result<Vec<(usize, Option<Mask>)>, String> {
     let applies = |it: &&ColumnPattern| it.table.matches(&table.name.schema, &table.name.table);
     let masked = rules.masks.iter().map(|(pattern, _)| pattern);
@@ -475,7 +480,16 @@ fn outputs(
         .chain(masked);
     for pattern in named.filter(applies) {
         if is_checked && pattern.is_literal() && table.position(&pattern.column).is_none() {
-            return Err(format!("the table has no column \"{}\"", pattern.column));
+            let advice = match lists_all_columns {
+                true => "",
+                false => {
+                    ", or it is NULL in a deleted row that precedes a migration; in that case write the rule's schema as *"
+                }
+            };
+            return Err(format!(
+                "the table has no column \"{}\"{advice}",
+                pattern.column
+            ));
         }
     }
     let keeps_all = !rules.lists_columns_of(&table.name);

@@ -116,6 +116,52 @@ impl Rules {
         count(new) < count(former) + usize::from(may_have_more) || (former != new && loses_rule())
     }
 
+    /// Returns whether a rename takes a table out of an entry of `exclude_tables` that spells out its name. Other
+    /// entries may be meant for work tables, which a migration renames when they are complete.
+    pub(super) fn leaves_exclusion(&self, former: &TableName, new: &TableName) -> bool {
+        let names_it = |it: &TablePattern| {
+            it.names().any(|(_, table)| table == former.table)
+                && (former.schema.is_empty() || it.matches(&former.schema, &former.table))
+        };
+        self.selects(new) && self.exclude_tables.iter().any(names_it)
+    }
+
+    /// Returns whether a filter names a column of `schema` that is not the same column in `previous`.
+    pub(super) fn has_new_filter_column(
+        &self,
+        previous: &TableSchema,
+        schema: &TableSchema,
+    ) -> bool {
+        let is_new = |name: &str| {
+            let [before, after] = [previous, schema].map(|table| {
+                let column = table.columns.iter().find(|it| it.name == name);
+                column.map(|it| it.number)
+            });
+            match (before, after) {
+                (_, None) | (Some(0), _) | (Some(_), Some(0)) => false,
+                (None, Some(_)) => !previous.partial,
+                (Some(before), Some(after)) => before != after,
+            }
+        };
+        let mut filters = self.filters.iter();
+        filters
+            .any(|(table, it)| table.matches(&schema.schema, &schema.table) && it.names_any(is_new))
+    }
+
+    /// Returns whether a rename takes a column out of `columns`.
+    pub(super) fn unlists(&self, name: &TableName, former: &str, new: &str) -> bool {
+        let lists = |column: &str| {
+            let mut entries = self.columns.iter();
+            entries.any(|it| it.column == column && it.table.matches(&name.schema, &name.table))
+        };
+        lists(former) && !lists(new)
+    }
+
+    /// Returns whether a column of this name is masked or excluded in any table.
+    pub(super) fn hides_anywhere(&self, column: &str) -> bool {
+        self.hidden().any(|it| it.column == column)
+    }
+
     /// Returns whether a filter has a text constant `former`, and no constant `new`.
     pub(super) fn lacks_label(&self, former: &str, new: &str) -> bool {
         let mut filters = self.filters.iter();
@@ -135,8 +181,14 @@ impl Rules {
         };
         let mut selected = self.tables.iter().flat_map(|it| it.tables_in(new));
         let mut restricted = self.restrictions().flat_map(|it| it.tables_in(former));
+        let mut excluded = self
+            .exclude_tables
+            .iter()
+            .flat_map(|it| it.tables_in(former));
+        let is_excluded = |table| self.exclude_tables.iter().any(|it| it.matches(new, table));
         (self.tables.is_empty() || selected.next().is_some())
-            && restricted.any(|table| self.is_escaped(&name(former, table), &name(new, table)))
+            && (restricted.any(|table| self.is_escaped(&name(former, table), &name(new, table)))
+                || !excluded.all(is_excluded))
     }
 
     pub(super) fn lists_columns_of(&self, name: &TableName) -> bool {

@@ -92,6 +92,7 @@ impl Table {
         let positions = schema.columns.iter().map(|column| column.key_position);
         let mut key: Vec<_> = positions.zip(0..).filter(|(at, _)| *at > 0).collect();
         key.sort_unstable();
+        let columns = schema.columns.iter().map(|it| Column::new(it, &types));
         Self {
             name: TableName {
                 schema: schema.schema.clone(),
@@ -100,7 +101,7 @@ impl Table {
             oid: schema.oid,
             incarnation: 0,
             is_renamed: schema.former_name.is_some(),
-            columns: schema.columns.iter().map(Column::new).collect(),
+            columns: columns.collect(),
             last_number: schema.columns.iter().map(|it| it.number).max().unwrap_or(0),
             key: key.into_iter().map(|(_, index)| index).collect(),
             has_full_identity: schema.full_identity,
@@ -141,9 +142,10 @@ impl Column {
             || !self.enum_labels.is_empty()
     }
 
-    fn new(column: &ColumnSchema) -> Self {
+    fn new(column: &ColumnSchema, types: &Types) -> Self {
+        let base = types.base(column.type_oid);
         let (base_type_oid, is_array) = match column.base_type_oid {
-            0 => element_type(column.type_oid).map_or((column.type_oid, false), |it| (it, true)),
+            0 => element_type(base).map_or((base, false), |it| (it, true)),
             known => (known, column.array),
         };
         Self {
@@ -174,12 +176,20 @@ impl Column {
     /// Returns the precision and scale of a `numeric` that declares them. The scale can be negative.
     #[must_use]
     pub const fn numeric_precision(&self) -> Option<(u32, i32)> {
-        if self.base_type_oid != 1700 || self.type_modifier < 4 {
-            return None;
+        match numeric_scale(self.type_modifier) {
+            Some(scale) if self.base_type_oid == 1700 => {
+                Some((((self.type_modifier - 4) >> 16).cast_unsigned(), scale))
+            }
+            Some(_) | None => None,
         }
-        let packed = self.type_modifier - 4;
-        let scale = ((packed & 0x7FF) ^ 0x400) - 0x400;
-        Some(((packed >> 16).cast_unsigned(), scale))
+    }
+}
+
+/// Returns the scale in the type modifier of a `numeric`, if it declares one.
+pub(super) const fn numeric_scale(modifier: i32) -> Option<i32> {
+    match modifier {
+        ..4 => None,
+        4.. => Some((((modifier - 4) & 0x7FF) ^ 0x400) - 0x400),
     }
 }
 
@@ -187,7 +197,11 @@ impl Column {
 /// longer describes.
 const fn element_type(array: u32) -> Option<u32> {
     Some(match array {
+        143 => 142,
         199 => 114,
+        651 => 650,
+        775 => 774,
+        791 => 790,
         1000 => 16,
         1001 => 17,
         1005 => 21,
@@ -199,14 +213,42 @@ const fn element_type(array: u32) -> Option<u32> {
         1021 => 700,
         1022 => 701,
         1028 => 26,
+        1040 => 829,
+        1041 => 869,
         1115 => 1114,
         1182 => 1082,
         1183 => 1083,
         1185 => 1184,
         1187 => 1186,
         1231 => 1700,
+        1270 => 1266,
         2951 => 2950,
         3807 => 3802,
+        3905 | 3907 | 3909 | 3911 | 3913 | 3927 => array - 1,
         _ => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use pgcapture_proto::admin::v1::TypeLayout;
+
+    use super::*;
+
+    #[test]
+    fn a_column_that_the_catalog_no_longer_has_gets_its_domains_base_type() {
+        let mut types = Types::default();
+        types.add_layouts([TypeLayout {
+            oid: 20_000,
+            kind: "d".to_owned(),
+            made_of: 1041,
+            ..TypeLayout::default()
+        }]);
+        let schema = ColumnSchema {
+            type_oid: 20_000,
+            ..ColumnSchema::default()
+        };
+        let column = Column::new(&schema, &types);
+        assert_eq!((column.base_type_oid, column.is_array), (869, true));
+    }
 }

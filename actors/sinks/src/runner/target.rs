@@ -49,8 +49,12 @@ impl Requests {
         if requests.is_empty() {
             return Ok(());
         }
-        for Request { table, reason, .. } in &requests {
-            let table = table.as_ref().map_or("all".to_owned(), ToString::to_string);
+        for request in &requests {
+            let reason = request.description();
+            let table = request
+                .table
+                .as_ref()
+                .map_or("all".to_owned(), ToString::to_string);
             tracing::warn!(
                 sink = self.sink,
                 code = sink::STALE.code,

@@ -59,7 +59,8 @@ impl Collector {
                 Ok(Mapped::Nothing) => {}
                 Ok(Mapped::One(row) | Mapped::Undecided(row)) => rows.push(row),
                 Ok(Mapped::TooLong(row, _)) => rows.push(mapping.without_long_values(row)),
-                Ok(Mapped::KeyChange(_) | Mapped::Incomplete(..)) | Err(_) => {
+                Ok(Mapped::KeyChange(_) | Mapped::Incomplete(..) | Mapped::Withheld(_))
+                | Err(_) => {
                     return Err(malformed());
                 }
             }

@@ -1,8 +1,11 @@
 //! Halts a sink at a rename that would take a table, a column or an enum label out of its rules.
 
+use std::fmt::Display;
+
 use crate::{
     apply::{
         change::Change,
+        ddl::{Kind, Tokens},
         effects::{Effects, Object},
     },
     codes::sink::{NO_STREAM, RULE_MISMATCH},
@@ -11,13 +14,19 @@ use crate::{
     sink::{error::SinkError, former_rules::FormerRule, rules::Rules},
 };
 
-/// Fails if a table's new name has fewer column rules or filters than a former name, whose schema is
-/// empty if it is unknown.
+/// Fails if a table's new name has fewer rules than a former name, whose schema is empty if it is unknown.
 pub(super) fn check_table(
     rules: &Rules,
     former: Option<&TableName>,
     name: &TableName,
 ) -> Result<(), SinkError> {
+    if let Some(former) = former.filter(|former| rules.leaves_exclusion(former, name)) {
+        let message = format!(
+            "the excluded table \"{}\" is now {name}; add that name to exclude_tables, or remove the former one",
+            former.table
+        );
+        return Err(SinkError::new(&RULE_MISMATCH, message));
+    }
     let Some(former) = former.filter(|former| rules.is_escaped(former, name)) else {
         return Ok(());
     };
@@ -37,12 +46,17 @@ pub(super) fn selected_tables(
     rules: &Rules,
     row: &Change<'_>,
 ) -> Result<Vec<TableName>, SinkError> {
+    let mut tables = capturable_tables(row)?;
+    tables.retain(|it| rules.selects(it));
+    Ok(tables)
+}
+
+fn capturable_tables(row: &Change<'_>) -> Result<Vec<TableName>, SinkError> {
     let effects = Effects::of(row)
         .map_err(|_| SinkError::new(&NO_STREAM, "the record of a statement is malformed"))?
         .unwrap_or_default();
     let objects = effects.objects.iter().filter(|it| !it.is_uncapturable);
-    let tables = objects.filter_map(Object::relation);
-    Ok(tables.filter(|it| rules.selects(it)).collect())
+    Ok(objects.filter_map(Object::relation).collect())
 }
 
 /// Checks a row of `pgcapture.ddl_logs`. Unlike a comparison of schemas, this also works after a
@@ -66,7 +80,7 @@ pub(super) fn check_statement(
         && rules.is_schema_escaped(from, to)
     {
         let message = format!(
-            "the schema \"{from}\" was renamed to \"{to}\", which its column rules or filters do not match"
+            "the schema \"{from}\" was renamed to \"{to}\", which its exclusions, column rules or filters do not match"
         );
         return Err(SinkError::new(&RULE_MISMATCH, message));
     }
@@ -79,43 +93,68 @@ pub(super) fn check_statement(
             })
         })?;
     }
-    if !matches!(
-        statement,
-        Statement::Rename { .. } | Statement::RenameColumn { .. }
-    ) {
-        return Ok(());
+    if let Statement::RenameColumn { from, to } = statement {
+        return check_column(rules, former_rules, (from, to), row);
     }
-    for name in selected_tables(rules, row)? {
-        if let Statement::RenameColumn { from, to } = statement
-            && rules.hides(&name, from)
-            && !rules.hides(&name, to)
-        {
-            let message = format!(
-                "the column \"{from}\" of {name} was renamed to \"{to}\", which is not masked or excluded"
-            );
-            return Err(SinkError::new(&RULE_MISMATCH, message));
-        } else if let Statement::RenameColumn { from, to } = statement {
-            check_former_rules(
-                rules,
-                former_rules,
-                &format!("{name}.{to}"),
-                |rule, other| !rule.hides(&name, from) || other.hides(&name, to),
-            )?;
-        } else if let Statement::Rename { from, to } = statement
-            && to.table == name.table
-        {
-            let is_moved = from.table == to.table;
-            let former = TableName {
-                schema: if is_moved { &from.schema } else { &name.schema }.clone(),
-                table: from.table.clone(),
-            };
-            check_table(rules, Some(&former), &name)?;
-            check_former_rules(rules, former_rules, &name.to_string(), |rule, other| {
-                !rule.is_escaped(&former, &name) || other.replaces(rule, &name)
-            })?;
-        }
+    let Statement::Rename { from, to } = statement else {
+        return Ok(());
+    };
+    for name in selected_tables(rules, row)?
+        .into_iter()
+        .filter(|it| it.table == to.table)
+    {
+        let is_moved = from.table == to.table;
+        let former = TableName {
+            schema: if is_moved { &from.schema } else { &name.schema }.clone(),
+            table: from.table.clone(),
+        };
+        check_table(rules, Some(&former), &name)?;
+        check_former_rules(rules, former_rules, &name.to_string(), |rule, other| {
+            !rule.is_escaped(&former, &name) || other.replaces(rule, &name)
+        })?;
     }
     Ok(())
+}
+
+fn check_column(
+    rules: &Rules,
+    former_rules: &[FormerRule],
+    (from, to): (&str, &str),
+    row: &Change<'_>,
+) -> Result<(), SinkError> {
+    let escapes = |subject: &dyn Display, lost: &str| {
+        let message = format!(
+            "the column \"{from}\" of {subject} was renamed to \"{to}\", which is not {lost}"
+        );
+        Err(SinkError::new(&RULE_MISMATCH, message))
+    };
+    // The record of such a statement lists the type instead of its tables.
+    if rules.hides_anywhere(from) && !rules.hides_anywhere(to) && alters_typed_tables(row)? {
+        return escapes(&"a typed table", "masked or excluded");
+    }
+    for name in selected_tables(rules, row)? {
+        if rules.hides(&name, from) && !rules.hides(&name, to) {
+            return escapes(&name, "masked or excluded");
+        } else if rules.unlists(&name, from, to) {
+            return escapes(&name, "listed in the option columns");
+        }
+        check_former_rules(
+            rules,
+            former_rules,
+            &format!("{name}.{to}"),
+            |rule, other| !rule.hides(&name, from) || other.hides(&name, to),
+        )?;
+    }
+    Ok(())
+}
+
+fn alters_typed_tables(row: &Change<'_>) -> Result<bool, SinkError> {
+    let query = row.text("query").unwrap_or_default();
+    let object = Tokens(&query).filter(|it| it.kind == Kind::Word).nth(1);
+    Ok(
+        object.is_some_and(|it| it.text.eq_ignore_ascii_case("type"))
+            && !capturable_tables(row)?.is_empty(),
+    )
 }
 
 /// Fails unless each former rule has a successor under the new name, which may be only the first of

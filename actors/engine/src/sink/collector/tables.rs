@@ -8,6 +8,7 @@ use std::{
 use pgcapture_proto::{admin::v1::TypeLayout, pgcapture::TableSchema};
 use pgcapture_values::Types;
 
+use super::keys::{KeyChange, KeyHistory};
 use crate::{
     apply::table::FIRST_USER_OID,
     decode::relations::Operation,
@@ -43,24 +44,11 @@ pub(super) struct Tables {
 #[derive(Debug)]
 struct Entry {
     schema: TableSchema,
-    /// The columns of the table's latest key in their order. A migration may have dropped that key since.
-    key: Vec<String>,
-    /// A column of `key` was dropped or renamed while the table had no key. Another column may take its name.
-    has_lost_key_column: bool,
-    key_state: KeyState,
+    key: KeyHistory,
     /// Only deletes have had this schema. The catalog may have columns that were added after them.
     is_unconfirmed: bool,
     /// Built for the first row that the sink writes, so that skipped rows cannot violate a rule.
     mapping: Option<Arc<Mapping>>,
-}
-
-/// Whether the last statement has left the table a key. A row cannot show that, because it may carry a later key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum KeyState {
-    Kept,
-    Dropped,
-    /// Rows have changed since the key was dropped, so they cannot be applied by key.
-    DroppedWithRows,
 }
 
 /// The kind of message that brings a schema or needs a mapping.
@@ -96,6 +84,8 @@ pub(super) enum Difference {
     KeyValues,
     /// A statement has set the key, and the session has not seen the previous one.
     MaybeRekeyed,
+    /// Another column has taken the name of a column in a filter.
+    Refiltered,
     Other,
 }
 
@@ -187,6 +177,14 @@ impl Tables {
         self.names.get(&oid)
     }
 
+    fn entry(&self, name: &TableName) -> Option<&Entry> {
+        self.entries.get(&name.schema)?.get(&name.table)
+    }
+
+    pub(super) fn schema(&self, name: &TableName) -> Option<&TableSchema> {
+        self.entry(name).map(|entry| &entry.schema)
+    }
+
     /// Records a schema.
     pub(super) fn set(&mut self, schema: &TableSchema, carrier: Carrier) -> Difference {
         self.derive_types(schema);
@@ -195,48 +193,33 @@ impl Tables {
             table: schema.table.clone(),
         };
         let former = (schema.oid != 0).then(|| self.names.insert(schema.oid, name.clone()));
-        let is_renamed = former.flatten().is_some_and(|former| former != name);
-        let tables = self.entries.entry(name.schema).or_default();
-        let previous = tables.get(&name.table).map(|entry| &entry.schema);
-        let mut difference = match previous {
-            _ if is_renamed => Difference::Renamed,
+        let former = former.flatten().filter(|former| *former != name);
+        let before = self.entry(former.as_ref().unwrap_or(&name));
+        let mut difference = match before {
+            _ if former.is_some() => Difference::Renamed,
             None => Difference::New,
-            Some(previous) if previous == schema => return Difference::None,
-            Some(previous) => difference(previous, schema),
+            // A row may have brought the key that this statement restores.
+            Some(it) if it.schema == *schema && !it.key.is_dropped() => return Difference::None,
+            Some(it) => difference(&it.schema, schema),
         };
-        let key = schema.columns.iter().filter(|it| it.key_position > 0);
-        let key: BTreeMap<_, _> = key.map(|it| (it.key_position, it.name.clone())).collect();
-        let mut key = Vec::from_iter(key.into_values());
-        let (mut has_lost_key_column, mut key_state) = (false, KeyState::Kept);
-        if let Some(before) = tables.get(&name.table).filter(|it| !it.key.is_empty()) {
-            key_state = match (carrier, key.is_empty(), before.key_state) {
-                (Carrier::Statement, false, _) => KeyState::Kept,
-                (Carrier::Statement, true, KeyState::Kept) => KeyState::Dropped,
-                (_, _, state) => state,
-            };
-            if key.is_empty() {
-                key.clone_from(&before.key);
-                let exists = |name: &String| schema.columns.iter().any(|it| it.name == *name);
-                has_lost_key_column = before.has_lost_key_column || !key.iter().all(exists);
-            } else if (key != before.key || before.has_lost_key_column)
-                && difference == Difference::Other
-            {
-                difference = Difference::Rekeyed;
-            } else if (carrier, difference) == (Carrier::Statement, Difference::Other)
-                && (before.key_state == KeyState::DroppedWithRows
-                    || has_reformatted_key(&before.schema, schema))
-            {
-                difference = Difference::KeyValues;
-            }
+        let (key, change) = match before.filter(|_| difference != Difference::Replaced) {
+            Some(it) => it
+                .key
+                .next(&it.schema, schema, carrier == Carrier::Statement),
+            None => (KeyHistory::of(schema), None),
+        };
+        match change.filter(|_| difference == Difference::Other) {
+            Some(KeyChange::Columns) => difference = Difference::Rekeyed,
+            Some(KeyChange::Values) => difference = Difference::KeyValues,
+            None => {}
         }
         let entry = Entry {
             schema: schema.clone(),
             key,
-            has_lost_key_column,
-            key_state,
             is_unconfirmed: carrier == Carrier::Delete,
             mapping: None,
         };
+        let tables = self.entries.entry(name.schema).or_default();
         let is_new = tables.insert(name.table, entry).is_none();
         self.count += usize::from(is_new || difference == Difference::Replaced);
         difference
@@ -279,8 +262,8 @@ impl Tables {
         else {
             return Ok(None);
         };
-        if entry.key_state == KeyState::Dropped && carrier != Carrier::Statement {
-            entry.key_state = KeyState::DroppedWithRows;
+        if carrier != Carrier::Statement {
+            entry.key.note_row();
         }
         if entry.is_unconfirmed && carrier != Carrier::Delete {
             (entry.is_unconfirmed, entry.mapping) = (false, None);
@@ -297,22 +280,6 @@ impl Tables {
         entry.mapping = Some(Arc::clone(&mapping));
         Ok(Some((mapping, true)))
     }
-}
-
-/// Returns whether a key column has got a type that prints the same stored values differently. Other such changes of a type
-/// rewrite the table, which is reported.
-fn has_reformatted_key(previous: &TableSchema, schema: &TableSchema) -> bool {
-    let (timestamp, timestamptz, cidr, inet) = (1114, 1184, 650, 869);
-    let changes = [
-        (timestamp, timestamptz),
-        (timestamptz, timestamp),
-        (cidr, inet),
-    ];
-    let mut key = schema.columns.iter().filter(|it| it.key_position > 0);
-    key.any(|after| {
-        let before = previous.columns.iter().find(|it| it.name == after.name);
-        before.is_some_and(|it| changes.contains(&(it.base_type_oid, after.base_type_oid)))
-    })
 }
 
 fn difference(previous: &TableSchema, schema: &TableSchema) -> Difference {

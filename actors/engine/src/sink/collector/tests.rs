@@ -5,7 +5,7 @@ mod former_rules;
 mod statements;
 
 use bytes::{BufMut as _, Bytes};
-use pgcapture_proto::pgcapture::{self as wire, CaptureBatch, Field, field};
+use pgcapture_proto::pgcapture::{self as wire, CaptureBatch, Field, TableSchema, field};
 use pgcapture_values::text;
 use prost::Message as _;
 
@@ -14,6 +14,7 @@ use crate::delivery::capture_frame::push_mark;
 use crate::sink::{
     cells::Cells,
     frames,
+    settings::Settings,
     table::Exactness,
     testing::{INT8, TEXT, options, schema},
 };

@@ -55,7 +55,7 @@ pub(super) struct Layout {
     /// The text before each payload. It is empty without the schema part.
     key_start: String,
     value_start: String,
-    /// Like `value_start`, but all columns outside the key are optional. It is empty if no row can
+    /// Like `value_start`, but all columns are optional. It is empty if no row can
     /// need it.
     relaxed_start: String,
 }
@@ -135,8 +135,7 @@ impl Layout {
     fn schemas(&self, indexes: impl Iterator<Item = usize>, is_relaxed: bool) -> String {
         let schema = |at: usize| {
             let (field, column) = self.fields.get(at).zip(self.table.columns.get(at))?;
-            let is_required = field.is_required && (!is_relaxed || self.table.key.contains(&at));
-            Some(field.schema(column, is_required))
+            Some(field.schema(column, field.is_required && !is_relaxed))
         };
         indexes.filter_map(schema).collect::<Vec<_>>().join(",")
     }

@@ -147,7 +147,7 @@ fn a_null_in_a_not_null_column_makes_the_field_optional_for_that_event() {
     for (cell, is_optional) in [(Cell::Null, true), (text("a"), false)] {
         let value = parsed(&mut encoder, &insert(note.clone(), cell));
         let fields = &value["schema"]["fields"][1]["fields"];
-        assert_eq!(fields[0]["optional"], false);
+        assert_eq!(fields[0]["optional"], is_optional);
         assert_eq!(fields[1]["optional"], is_optional);
         assert_eq!(value["payload"]["after"]["note"].is_null(), is_optional);
     }

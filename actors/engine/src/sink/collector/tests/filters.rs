@@ -63,3 +63,35 @@ fn an_old_row_with_only_an_unchanged_key_had_nulls() {
     let mut session = Session::new(&[("filter", "users: name IS NOT NULL")]);
     assert_eq!(session.batches([update]), ["Insert 1,ann,x"]);
 }
+
+#[test]
+fn an_undecided_delete_without_a_key_is_replaced_by_a_resync() {
+    let mut partial = schema("users", 1, &[("name", TEXT)]);
+    (partial.partial, partial.columns[0].key_position) = (true, 0);
+    let first = CaptureMessage {
+        schemas: vec![partial],
+        ..change("name=ann", "")
+    };
+    let work = Session::new(&[("filter", "users: bio = 'x'")]).work([first]);
+    assert!(work[0].batch.events.is_empty());
+    assert!(work[0].requests[0].reason.contains("lacks a column"));
+}
+
+#[test]
+fn another_column_with_the_name_of_a_filters_column_needs_a_resync() {
+    let table = |names: [&str; 2]| {
+        statement(schema(
+            "users",
+            1,
+            &[("id", INT8), (names[0], TEXT), (names[1], TEXT)],
+        ))
+    };
+    for (steps, count) in [
+        (vec![table(["old", "bio"]), table(["old", "name"])], 1),
+        (vec![table(["bio", "name"])], 1),
+        (vec![table(["name", "other"])], 0),
+    ] {
+        let mut session = Session::new(&[("filter", "users: name = 'ann'")]);
+        assert_eq!(session.requests(steps).len(), count);
+    }
+}

@@ -166,8 +166,15 @@ fn a_new_key_of_a_table_that_the_session_has_not_seen_needs_a_resync() {
             table.columns[0].key_position = key_position;
             recorded(query, vec![table])
         });
-        let requests = Session::new(&[]).requests(messages);
+        let requests = Session::new(&[]).requests(messages.clone());
         assert_eq!(requests.len(), expected, "{steps:?}");
+        let requests = Session::with(&[], true, None).requests(messages);
+        let is_followed = steps[0].0.contains("RENAME");
+        assert_eq!(
+            requests.len(),
+            if is_followed { 0 } else { expected },
+            "{steps:?}"
+        );
     }
 }
 
@@ -179,6 +186,8 @@ fn a_schema_cannot_be_renamed_out_of_its_rules() {
         (&[("mask", "app.t.name=null, shop.u.name=null")], true),
         (&[("mask", "app.t.name=null, shop.t.bio=null")], true),
         (&[("filter", "app.*: id > 1")], true),
+        (&[("exclude_tables", "app.*")], true),
+        (&[("exclude_tables", "*.t")], false),
         (&[mask, ("tables", "app.*")], false),
         (&[("mask", "*.t.name=null")], false),
         (&[("mask", "shop.t.name=null")], false),
@@ -255,5 +264,136 @@ fn an_enum_label_cannot_be_renamed_out_of_a_filter() {
             halts,
             "{labels} {filter}"
         );
+    }
+}
+
+fn keyless(mut table: TableSchema) -> TableSchema {
+    table.columns[0].key_position = 0;
+    table
+}
+
+#[test]
+fn a_dropped_key_is_remembered_across_a_rename_and_a_row_with_the_later_key() {
+    let renamed = TableSchema {
+        table: "people".to_owned(),
+        ..users()
+    };
+    let early_key = CaptureMessage {
+        schemas: vec![users()],
+        ..insert(1)
+    };
+    for (mut steps, expected) in [
+        (vec![early_key, statement(users())], "users"),
+        (
+            vec![
+                insert(1),
+                statement(keyless(renamed.clone())),
+                statement(renamed),
+            ],
+            "people",
+        ),
+    ] {
+        steps.insert(0, statement(keyless(users())));
+        assert_eq!(Session::with(&[], true, None).requests(steps), [expected]);
+    }
+}
+
+#[test]
+fn a_key_with_another_format_needs_a_resync_even_if_it_was_dropped_meanwhile() {
+    let numeric = |precision: i32, scale: i32| (1700, (precision << 16) + scale + 4);
+    for (before, after, count) in [
+        ((1114, 3), (1114, -1), 1),
+        ((1114, 0), (1114, 3), 0),
+        ((1114, -1), (1184, -1), 1),
+        ((1184, 6), (1184, -1), 0),
+        (numeric(10, 0), (1700, -1), 1),
+        (numeric(10, 2), numeric(12, 2), 0),
+    ] {
+        let [before, after] = [before, after].map(|(oid, modifier)| {
+            let mut table = schema("t", 9, &[("id", oid)]);
+            table.columns[0].type_modifier = modifier;
+            table
+        });
+        let direct = vec![before.clone(), after.clone()];
+        let dropped = vec![
+            before.clone(),
+            keyless(before),
+            keyless(after.clone()),
+            after,
+        ];
+        for steps in [direct, dropped] {
+            let requests = Session::new(&[]).requests(steps.iter().cloned().map(statement));
+            assert_eq!(requests.len(), count, "{steps:?}");
+        }
+    }
+}
+
+#[test]
+fn a_table_that_is_excluded_by_name_cannot_be_renamed_into_the_sink() {
+    for (excluded, halts) in [
+        ("public.a", true),
+        ("*.a", true),
+        ("public.a*", false),
+        ("app.a", false),
+    ] {
+        let mut session = Session::new(&[("exclude_tables", excluded)]);
+        session.push(rename("public.a", "b"));
+        assert_eq!(
+            session.collector.take(Duration::MAX).is_err(),
+            halts,
+            "{excluded}"
+        );
+    }
+}
+
+/// A row of `pgcapture.ddl_logs` with these recorded effects.
+fn with_effects(query: &str, effects: &str) -> CaptureMessage {
+    let mut message = recorded(query, Vec::new());
+    let row = message.change.as_mut().unwrap();
+    row.new.extend(fields(&format!("effects={effects}")));
+    message
+}
+
+#[test]
+fn a_column_cannot_be_renamed_out_of_a_list_or_through_its_tables_type() {
+    let (column, attribute) = (
+        "ALTER TABLE t RENAME a TO b",
+        "ALTER TYPE t RENAME ATTRIBUTE a TO b CASCADE",
+    );
+    for (rule, query, is_uncapturable, halts) in [
+        (("columns", "*.t.a"), column, false, true),
+        (("columns", "*.t.a, *.t.b"), column, false, false),
+        (("mask", "*.typed.a=null"), column, false, false),
+        (("mask", "*.typed.a=null"), attribute, false, true),
+        (("mask", "*.typed.a=null"), attribute, true, false),
+        (
+            ("mask", "*.typed.a=null, *.typed.b=null"),
+            attribute,
+            false,
+            false,
+        ),
+    ] {
+        let effects = format!(
+            r#"{{"objects":[{{"kind":"relation","schema":"public","name":"t","is_uncapturable":{is_uncapturable}}}]}}"#
+        );
+        let mut session = Session::new(&[rule]);
+        session.push(with_effects(query, &effects));
+        let code = session
+            .collector
+            .take(Duration::MAX)
+            .err()
+            .map(|it| it.code.code);
+        assert_eq!(code, halts.then_some("PGC-K13"), "{rule:?} {query}");
+    }
+}
+
+#[test]
+fn a_detach_holds_the_named_parent_only_if_its_schemas_are_omitted() {
+    for (schemas, count) in [(r#""schemas":[]"#, 0), (r#""schemas_incomplete":true"#, 1)] {
+        let effects = format!(
+            r#"{{"objects":[{{"kind":"relation","schema":"public","name":"mid"}}],{schemas}}}"#
+        );
+        let detach = with_effects("ALTER TABLE mid DETACH PARTITION leaf", &effects);
+        assert_eq!(Session::new(&[]).requests([detach]).len(), count);
     }
 }
