@@ -28,7 +28,7 @@ pub enum RetryPolicy {
 
 /// An `ErrorResponse` from the server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, thiserror::Error)]
-#[error("{message}{}{} (SQLSTATE {sqlstate})", dash(detail), dash(hint))]
+#[error("{message}{}{} (SQLSTATE {sqlstate})", dash(detail), dash(self.advice()))]
 pub struct ServerError {
     /// The five-character SQLSTATE code.
     pub sqlstate: String,
@@ -203,6 +203,14 @@ impl PgError {
 const DECODING_ROUTINES: [&str; 3] = ["RelidByRelfilen", "RelationBuildTupleDesc", "ReorderBuffer"];
 
 impl ServerError {
+    /// Returns the hint, unless PostgreSQL suggests turning off a table's row-level security.
+    fn advice(&self) -> &str {
+        match self.routine.as_str() {
+            "check_enable_rls" => "the role needs BYPASSRLS: ALTER ROLE … BYPASSRLS",
+            _ => &self.hint,
+        }
+    }
+
     /// Maps the server error to an error code.
     pub(crate) fn error_code(&self) -> &'static ErrorCode {
         let class = self.sqlstate.get(..2).unwrap_or_default();

@@ -2,7 +2,7 @@
 //!
 //! The triggers are disabled and enabled again in one transaction, so no other session sees them disabled.
 
-use super::quote_literal;
+use super::{apply::readers::REVOKE_DEFAULT_WRITES, quote_literal};
 
 /// The application's enabled event triggers.
 pub(super) const ENABLED: &str = "FROM pg_event_trigger WHERE evtenabled <> 'D' \
@@ -27,7 +27,7 @@ pub(super) fn scripts_query(condition: &str) -> String {
 pub(super) fn create_missing_sql(table: &str, statements: &str) -> String {
     let block = format!(
         "DECLARE scripts record; BEGIN IF to_regclass('pgcapture.{table}') IS NULL THEN {} INTO scripts; \
-         EXECUTE scripts.disable; EXECUTE {}; EXECUTE scripts.enable; END IF; END",
+         EXECUTE scripts.disable; EXECUTE {}; {REVOKE_DEFAULT_WRITES}; EXECUTE scripts.enable; END IF; END",
         scripts_query("true"),
         quote_literal(statements)
     );

@@ -37,6 +37,10 @@ pub enum Topic {
     LoginTriggers,
     /// Roles with `CREATEROLE`.
     RoleManagers,
+    /// Login roles that can alter the application's tables, except superusers and pgcapture's own.
+    Authors,
+    /// Roles that pgcapture's role cannot act as.
+    UnassumableRoles,
     /// Logical slots other than the source's.
     OtherSlots,
     /// Privileges that the role lacks for fencing writes, and writers that would bypass the fence.
@@ -154,6 +158,17 @@ impl Inventory {
         }
     }
 
+    /// Returns the authors whose DDL cannot be replayed in one of the two databases.
+    fn unassumable_authors(&self, other: &Self) -> Vec<String> {
+        let mut names = self.names(Topic::Authors);
+        names.retain(|name| {
+            [self, other]
+                .iter()
+                .any(|it| it.get(Topic::UnassumableRoles, name).is_some())
+        });
+        names
+    }
+
     fn lossy_encodings(&self) -> Vec<String> {
         let mut names = self.names(Topic::Encoding);
         names.retain(|it| !LOSSLESS_ENCODINGS.contains(&it.as_str()));
@@ -238,6 +253,8 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
                    updates", affected_by(18, Topic::GeneratedIdentities)),
         (differs, "roles with CREATEROLE, which from PostgreSQL 16 on need the ADMIN OPTION of each role that they \
                    manage", affected_by(16, Topic::RoleManagers)),
+        (differs, "roles whose DDL would halt the replication, unless you grant them to pgcapture's role on both servers",
+            source.unassumable_authors(other)),
         (differs, "columns that store OIDs, which differ in the other database", source.names(Topic::OidColumns)),
         (differs, "login triggers; disable those that write until the upgrade is finished, or logins to the read-only database fail",
             source.names(Topic::LoginTriggers)),

@@ -34,7 +34,9 @@ const FIRING: &str = "SELECT tableoid AS classid, oid AS objid, xmin AS written,
 pub(in crate::postgres) const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.hooks \
      (classid oid, objid oid, is_of_source boolean NOT NULL, PRIMARY KEY (classid, objid))";
 
-const IDENTITY: &str = "kind || ' ' || (pg_identify_object(classid, objid, 0)).identity";
+/// The names are not quoted as identifiers, because each major version has other keywords.
+const IDENTITY: &str =
+    "kind || ' ' || (pg_identify_object_as_address(classid, objid, 0)).object_names::text";
 
 /// Returns a statement that records the hooks created or enabled by the open transaction as the
 /// source's, except those that [`Session::restore_triggers`] has enabled. It also records a partition's trigger that
@@ -80,11 +82,16 @@ pub(in crate::postgres) async fn has_unknown_hooks(
 }
 
 /// Returns the statement that records each unknown hook. `$1` is the result of [`hooks_of_source`].
-pub(in crate::postgres) fn classify_sql() -> String {
+fn classify_sql(on_conflict: &str) -> String {
     format!(
         "INSERT INTO pgcapture.hooks SELECT classid, objid, {IDENTITY} = ANY ($1) FROM ({FIRING}) h \
-         WHERE root = objid ON CONFLICT DO NOTHING"
+         WHERE root = objid ON CONFLICT {on_conflict}"
     )
+}
+
+/// Like [`classify_sql`], but a hook that was the replica's own becomes the source's if the source has it too.
+pub(in crate::postgres) fn reclassify_sql() -> String {
+    classify_sql("(classid, objid) DO UPDATE SET is_of_source = true WHERE excluded.is_of_source")
 }
 
 /// Reads the source's hooks on a replica. Call only while no hook is muted.
@@ -137,7 +144,7 @@ impl Session {
             .batch_execute(&create_missing_sql("hooks", TABLE))
             .await?;
         self.connection
-            .execute(&classify_sql(), &[&of_source])
+            .execute(&classify_sql("DO NOTHING"), &[&of_source])
             .await
     }
 

@@ -33,6 +33,10 @@ const REJECT_PENDING_TRIGGERS: &str = include_str!("pending_triggers.sql");
 /// The wrapper with its argument types.
 const SIGNATURE: &str = "pg_temp.pgcapture_replay(text, jsonb, text)";
 
+/// Selects the database if role `$1` needs `TEMP` on it to become the wrapper's owner, and our role can grant that.
+const LACKS_TEMP: &str = "SELECT datname::text FROM pg_database d, pg_roles r WHERE datname = current_database() AND rolname = $1::name \
+     AND current_setting('is_superuser') = 'off' AND pg_has_role(datdba, 'USAGE') AND NOT has_database_privilege(r.oid, d.oid, 'TEMP')";
+
 /// Lists the session's temporary objects, and the function that has the wrapper's name.
 const TEMPORARY: &str = "SELECT objid::text FROM pg_depend WHERE refclassid = 'pg_namespace'::regclass \
      AND refobjid = pg_my_temp_schema() UNION ALL SELECT 'wrapper ' || to_regprocedure(\
@@ -187,9 +191,7 @@ impl Session {
         is_unrestricted: bool,
     ) -> Result<Vec<DroppedObject>, PgError> {
         if let Some(role) = &context.role {
-            let role = quote_ident(role);
-            let give = format!("ALTER FUNCTION {SIGNATURE} OWNER TO {role}");
-            self.connection.batch_execute(&give).await?;
+            self.give_wrapper_to(role).await?;
         }
         if is_unrestricted {
             let role = context.role.as_deref().map(quote_ident);
@@ -219,6 +221,18 @@ impl Session {
             })
         });
         dropped.collect()
+    }
+
+    async fn give_wrapper_to(&mut self, role: &str) -> Result<(), PgError> {
+        let lacking: Vec<String> = self.connection.query_column(LACKS_TEMP, &[&role]).await?;
+        let role = quote_ident(role);
+        let mut sql = format!("ALTER FUNCTION {SIGNATURE} OWNER TO {role}");
+        if let Some(database) = lacking.first().map(|it| quote_ident(it)) {
+            sql = format!(
+                "GRANT TEMP ON DATABASE {database} TO {role}; {sql}; REVOKE TEMP ON DATABASE {database} FROM {role}"
+            );
+        }
+        self.connection.batch_execute(&sql).await
     }
 
     /// Runs `statement` and [`TEMPORARY`] in one round trip. A missing wrapper is listed as `None`.

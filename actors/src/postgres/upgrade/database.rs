@@ -11,6 +11,7 @@ use crate::postgres::{
     apply::{
         hooks,
         position::{self, Position, PositionError},
+        readers::REVOKE_DEFAULT_WRITES,
     },
     catalog,
     event_triggers::{FIRES_ON_REPLICA, scripts_query},
@@ -44,6 +45,8 @@ const MISSING_GRANTS: &str = "SELECT 'GRANT USAGE ON SCHEMA pgcapture TO PUBLIC;
 /// Poll interval for server state that has no notification. It is short because the application is
 /// waiting.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+const APPLIER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The two keys of the switchover's advisory lock: "pgcu" and 1.
 const LOCK: &str = "1885823861, 1";
@@ -308,11 +311,14 @@ impl Database {
             self.run(&format!("BEGIN; {}", mute.begin)).await?;
             position::prepare(&mut self.connection).await?;
             self.run(ddl).await?;
+            let grants = self.column(MISSING_GRANTS, &[]).await?.concat();
+            self.run(&format!("{grants}{REVOKE_DEFAULT_WRITES}; {}", mute.end))
+                .await?;
+            // The statement may read the state of the event triggers.
             if let Some((sql, parameters)) = insert {
                 self.connection.execute(sql, parameters).await?;
             }
-            let grants = self.column(MISSING_GRANTS, &[]).await?.concat();
-            self.run(&format!("{grants}{} COMMIT", mute.end)).await
+            self.run("COMMIT").await
         };
         let created = created.await;
         if matches!(created, Err(PgError::Server(_))) {
@@ -321,14 +327,22 @@ impl Database {
         created
     }
 
+    /// Waits until no applier has a session in this database.
+    pub async fn wait_for_applier_exit(&mut self) -> Result<(), PgError> {
+        while position::is_locked(&mut self.connection).await? {
+            sleep(APPLIER_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Records which of this database's triggers and rules came from `next_source`. They are matched by name, so call this
     /// before `next_source` accepts a migration.
     pub async fn classify_hooks(&mut self, next_source: &mut Self) -> Result<(), PgError> {
-        if !hooks::has_unknown_hooks(&mut self.connection).await? {
+        let of_source = hooks::hooks_of_source(&mut next_source.connection).await?;
+        if of_source.is_empty() && !hooks::has_unknown_hooks(&mut self.connection).await? {
             return Ok(());
         }
-        let of_source = hooks::hooks_of_source(&mut next_source.connection).await?;
-        let (insert, parameters): (_, &[&dyn Parameter]) = (hooks::classify_sql(), &[&of_source]);
+        let (insert, parameters): (_, &[&dyn Parameter]) = (hooks::reclassify_sql(), &[&of_source]);
         self.create_pgcapture_objects(hooks::TABLE, Some((insert.as_str(), parameters)))
             .await
     }

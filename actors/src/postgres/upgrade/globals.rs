@@ -104,14 +104,19 @@ impl Database {
              passwords (oid, password) AS ({passwords}), parameters (parname, paracl) AS ({parameters}),\n{FACTS}"
         );
         let major = i64::from(major);
-        let rows = self.connection.query(&sql, &[&database, &major]).await?;
+        // A name may be a keyword in only one of the two versions.
+        self.run("SET quote_all_identifiers = on").await?;
+        let rows = self.connection.query(&sql, &[&database, &major]).await;
+        let restored = self.run("SET quote_all_identifiers = off").await;
+        let rows = rows?;
+        restored?;
         rows.iter().map(Fact::of).collect()
     }
 
     /// Adds the roles and the database's settings.
     pub(super) async fn add_globals(&mut self, inventory: &mut Inventory) -> Result<(), PgError> {
         // Skip our own role's password, which is set separately for each server.
-        let own = "SELECT quote_ident(session_user)";
+        let own = "SELECT CASE WHEN session_user ~ '^[a-z_][a-z0-9_]*$' THEN session_user ELSE quote_ident(session_user) END::text";
         let own: String = self.connection.query_value(own, &[]).await?;
         for fact in self.facts("", 0).await? {
             if fact.topic != Topic::Passwords || fact.name != own {

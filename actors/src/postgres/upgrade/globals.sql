@@ -83,5 +83,7 @@ facts (place, topic, name, value, new_role, setting, statement) AS (
             FROM aclexplode(nullif(coalesce(datacl, acldefault('d', datdba)), '{}')) WHERE grantee <> datdba) g ON true
         GROUP BY database
 )
-SELECT topic, name, sha256(convert_to(coalesce(value, ''), 'UTF8'))::text AS hash, new_role, setting, statement
-FROM facts ORDER BY place, name
+-- The caller has all identifiers quoted. Names are shown to the user, so simple ones lose their quotes.
+SELECT topic, regexp_replace(name, simple, '\1\2', 'g') AS name, sha256(convert_to(coalesce(value, ''), 'UTF8'))::text AS hash,
+    regexp_replace(new_role, simple, '\1\2') AS new_role, setting, statement
+FROM facts, concat('(^| )"([a-z_][a-z0-9_]*)"(?= |$)') simple ORDER BY place, 2

@@ -51,6 +51,9 @@ const CATALOG_CHANGES: &str = include_str!("catalog_changes.sql");
 const ROLE_MANAGERS: &str =
     "SELECT quote_ident(rolname) AS name FROM pg_roles WHERE rolcreaterole AND NOT rolsuper";
 
+const UNASSUMABLE_ROLES: &str = "SELECT rolname::text AS name FROM pg_roles \
+     WHERE NOT pg_has_role(oid, CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END)";
+
 const LOGIN_TRIGGERS: &str = "SELECT quote_ident(evtname) AS name FROM pg_event_trigger WHERE evtevent = 'login' AND evtenabled <> 'D'";
 
 const OFFERED_EXTENSIONS: &str = "SELECT name, coalesce(installed_version, default_version) AS value FROM pg_available_extensions";
@@ -128,6 +131,13 @@ pub(super) fn generated_identities(publication: &str) -> String {
          AND (relreplident = 'f' OR EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND attnum = ANY (indkey) \
              AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END))",
         published(publication)
+    )
+}
+
+fn authors() -> String {
+    format!(
+        "SELECT rolname::text AS name FROM pg_roles r WHERE rolcanlogin AND NOT rolsuper AND rolname <> session_user \
+         AND EXISTS (SELECT FROM (SELECT DISTINCT relowner FROM {RELATIONS}) owners WHERE pg_has_role(r.oid, relowner, 'USAGE'))"
     )
 }
 
@@ -214,6 +224,8 @@ fn inventory_queries() -> Vec<(Topic, String)> {
         (Topic::Recomputed, recomputed),
         (Topic::CatalogChanges, CATALOG_CHANGES.to_owned()),
         (Topic::RoleManagers, ROLE_MANAGERS.to_owned()),
+        (Topic::Authors, authors()),
+        (Topic::UnassumableRoles, UNASSUMABLE_ROLES.to_owned()),
         (Topic::Used, format!("{used} UNION {USED_BY_CODE}")),
         (Topic::Offered, OFFERED.to_owned()),
         (Topic::Extensions, extensions.to_owned()),

@@ -9,9 +9,9 @@ use pgcapture_engine::apply::{
 
 use super::database::{Database, NAME, RELATIONS};
 use crate::postgres::{
-    PgError,
+    PgError, Row,
     copy::{MaterializedView, Refreshes, superuser_code},
-    quote_ident,
+    quote_ident, quote_literal,
 };
 
 const LOCKED_VIEWS: &str = "SELECT nspname AS schema, relname AS view FROM pg_catalog.pg_locks \
@@ -72,6 +72,35 @@ impl Database {
             }
         }
         Ok(failed)
+    }
+
+    /// Returns the populated views that are empty here and not in `source`. Their queries may depend on the session that refreshes them.
+    pub async fn emptied_views(
+        &mut self,
+        source: &mut Self,
+        views: &Refreshes,
+    ) -> Result<Vec<String>, PgError> {
+        let mut emptied = Vec::new();
+        for view in views.views.iter().filter(|it| it.is_populated) {
+            if self.has_pages(&view.name).await? == Some(false)
+                && source.has_pages(&view.name).await? == Some(true)
+            {
+                emptied.push(view.name.clone());
+            }
+        }
+        Ok(emptied)
+    }
+
+    /// Returns `None` if the view is missing or unpopulated, or is being refreshed. A query of the view could run its owner's code.
+    async fn has_pages(&mut self, view: &str) -> Result<Option<bool>, PgError> {
+        let sql = format!(
+            "SET LOCAL lock_timeout = 50; SELECT pg_relation_size(oid) > 0 FROM pg_class WHERE oid = to_regclass({}) AND relispopulated",
+            quote_literal(view)
+        );
+        match self.connection.simple_query(&sql).await {
+            Err(error) if error.is_lock_conflict() => Ok(None),
+            rows => rows?.first().map_or(Ok(None), Row::value),
+        }
     }
 
     async fn refresh_view(&mut self, views: &Refreshes, view: &str) -> Result<Outcome, PgError> {

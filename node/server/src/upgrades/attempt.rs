@@ -225,6 +225,32 @@ impl Run {
         }
     }
 
+    async fn refresh_views(
+        &self,
+        from: &mut Database,
+        to: &mut Database,
+        options: SwitchoverOptions,
+    ) -> Result<(), SourceError> {
+        let warn = |text: &str| {
+            let code = &codes::upgrade::NOT_REPLICATED;
+            self.journal.warn(OperatorMessage::new(code, text));
+        };
+        let views = Refreshes::read(from.connection()).await?;
+        for failed in to.refresh(&views).await? {
+            if !failed.has_rows && !options.accepts_differences {
+                return Err(failure(&codes::upgrade::SCHEMA_DIFFERS, failed.text));
+            }
+            warn(&failed.text);
+        }
+        for view in to.emptied_views(from, &views).await? {
+            warn(&format!(
+                "materialized view {view} has rows in the source, but none after its refresh; if it reads a setting of a role or \
+                 a session, refresh it from such a session after the switchover"
+            ));
+        }
+        Ok(())
+    }
+
     /// Does all the work that needs no fence. The positions in the returned `Exchange` are filled
     /// in during the fence.
     async fn prepare(
@@ -253,17 +279,7 @@ impl Run {
             spec,
         )
         .await?;
-        let views = Refreshes::read(from.connection()).await?;
-        for failed in to.refresh(&views).await? {
-            let error_code = &codes::upgrade::SCHEMA_DIFFERS;
-            if !failed.has_rows && !options.accepts_differences {
-                return Err(failure(error_code, failed.text));
-            }
-            self.journal.warn(OperatorMessage::new(
-                &codes::upgrade::NOT_REPLICATED,
-                &failed.text,
-            ));
-        }
+        self.refresh_views(from, to, options).await?;
         to.remember_identities(&from.former_identities().await?)
             .await?;
         to.analyze().await?;

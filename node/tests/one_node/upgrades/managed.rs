@@ -111,3 +111,37 @@ async fn the_plan_names_the_privileges_that_an_owner_has_revoked_from_itself() -
     old.sql("GRANT ALL ON s.t TO own").await?;
     node.run("upgrade plan shop --to $NEW").await.map(drop)
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_plan_names_a_role_whose_ddl_cannot_be_replayed() -> Result<()> {
+    let deploy = "CREATE ROLE deploy LOGIN IN ROLE own";
+    let Some((harness, new)) = managed(&format!("{deploy}; GRANT deploy TO keeper")).await? else {
+        return Ok(());
+    };
+    new.sql(deploy).await?;
+    let plan = "upgrade plan shop --to $NEW # role on both servers: deploy";
+    harness.node.run(plan).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_needs_no_temp_for_authors_and_ignores_default_privileges() -> Result<()> {
+    let Some(old) = Server::setup().with_major(15..)? else {
+        return Ok(());
+    };
+    let (mut harness, new) = servers(old, Server::setup().newer()).await?;
+    harness.server.sql(ROLES).await?;
+    let hardening = "REVOKE TEMP ON DATABASE postgres FROM PUBLIC; ALTER DEFAULT PRIVILEGES FOR ROLE keeper GRANT ALL ON TABLES TO other";
+    new.sql(&format!("{ROLES}; {hardening}")).await?;
+    harness.captures(SCHEMA, "--tables '*.*'").await?;
+    harness.node.set("NEW", &url_as("keeper", &new));
+    let add = "replica add r1 --source shop --follow --whole-schema --url $NEW";
+    harness.node.run(add).await?;
+    let migration =
+        "SET ROLE own; ALTER TABLE s.t ADD v int; INSERT INTO s.t VALUES (1, 2); RESET ROLE";
+    harness.server.sql(migration).await?;
+    new.until("SELECT t::text FROM s.t t", "(1,2)").await?;
+    let rights = "SELECT concat(has_database_privilege('own', 'postgres', 'TEMP'), bool_or(has_table_privilege('other', oid, 'INSERT'))) \
+         FROM pg_class WHERE relnamespace = 'pgcapture'::regnamespace AND relkind = 'r'";
+    assert_eq!(new.value(rights).await?, "ff");
+    Ok(())
+}
