@@ -122,7 +122,7 @@ impl fmt::Display for TableName {
     }
 }
 
-/// The heap that is read, and the name under which its rows are delivered.
+/// A physical table that a dump reads, such as one partition, and the name under which its rows are delivered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heap {
     /// The relation that stores the pages: a table, a leaf partition or an inheritance child.

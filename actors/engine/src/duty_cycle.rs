@@ -11,7 +11,7 @@ pub struct DutyCycle {
 }
 
 impl DutyCycle {
-    /// The level up to which the task runs without a pause.
+    /// The task runs without a pause until the bucket is filled to this level.
     const BURST: Duration = Duration::from_secs(120);
 
     /// Limits the task to `1 / factor` of the time in the long run, unless that would need pauses
@@ -25,8 +25,8 @@ impl DutyCycle {
         }
     }
 
-    /// Records a run that started `interval` after the previous one. Returns the time from its start until the next run
-    /// may start.
+    /// Records a run that started `interval` after the previous one. Returns the minimum time between the start of this
+    /// run and the start of the next.
     pub fn record(&mut self, interval: Duration, took: Duration) -> Duration {
         let level = self.level.saturating_sub(interval);
         let level = level.saturating_add(took.saturating_mul(self.factor));

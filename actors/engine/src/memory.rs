@@ -19,26 +19,29 @@ pub const WAIT_TOLERATED: Duration = Duration::from_secs(1);
 /// A node that is above its limit for this long reports a warning. Shorter times are bursts.
 pub const EXCESS_TOLERATED: Duration = Duration::from_secs(30);
 
-/// How long a source keeps its turn at capture while it is blocked. Memory is measured at least once in this time.
+/// The minimum time before a source's turn (see `TurnState`) can be revoked. Memory is measured at least once in this
+/// time.
 const CAPTURE_TURN_MIN: Duration = Duration::from_millis(250);
 
-/// How long a source without a large row keeps its turn while memory is short. It may be assembling one.
+/// While memory is short, a source without a large row loses its turn after this time. It may still be assembling such
+/// a row.
 const CAPTURE_TURN_MAX: Duration = Duration::from_secs(4);
 
-/// A source that has been at one large row for this long is stalled, and all its memory has been measured.
+/// A source that has held its turn for this long counts as stalled. The measured resident size is assumed to include
+/// its row.
 const CAPTURE_STALL: Duration = Duration::from_secs(20);
 
 /// The default of `limits.max_row` if memory allows it, and the largest row that the WAL reader decodes.
 const ROW_BYTES_DEFAULT: usize = 64 << 20;
 
-/// The limit holds only if its usable part is this many times as large as the largest row. Sources, sinks, replicas and
-/// dumps may each hold several copies of a row at the same time.
+/// A node stays within its memory limit only if the usable part is this many times as large as the largest row.
+/// Sources, sinks, replicas and dumps may each hold several copies of a row at the same time.
 const ROWS_PER_LIMIT: usize = 16;
 
 /// The memory of a busy node without its rows. Most of it is code.
 const NODE_BYTES: usize = 64 << 20;
 
-/// Reads leave room for the copies of large rows for this long after the last one.
+/// For this long after the last large row, reads leave memory free for copies of large rows.
 pub const LARGE_ROW_RETENTION: Duration = Duration::from_mins(1);
 
 /// Smaller buffers would save little memory, and cost many system calls.
@@ -69,11 +72,12 @@ impl JobCounts {
     }
 }
 
-/// A source's turn at capture, which may have been revoked.
+/// The state of a *turn*: a source's permission to receive a large row. Sources take turns to bound memory use. The
+/// turn may already have been revoked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TurnState {
     pub held_for: Duration,
-    /// The size of its large row, or zero if it has none.
+    /// The size of the large row that the source is receiving, or zero if there is none.
     pub row_bytes: usize,
 }
 
@@ -87,8 +91,10 @@ pub struct LargeRowUsers {
 }
 
 impl LargeRowUsers {
-    /// Returns how many unreserved copies of the largest row they can hold. Two sources each receive and
-    /// encode a row, and the change log compresses one. A conversion and a dump range make three copies.
+    /// Returns how many unreserved copies of the largest row these parts of the node can hold.
+    ///
+    /// Sources hold five: two sources each receive and encode a row, and the change log compresses one. Conversions
+    /// hold three, and so do dump ranges.
     fn copies(self) -> usize {
         5 * usize::from(self.has_sources)
             + 3 * usize::from(self.has_converters)
@@ -110,14 +116,14 @@ impl MemoryLimit {
 
     pub const NONE: Self = Self(usize::MAX);
 
-    /// Returns the default for a process that may use `available` bytes. With the tolerance of
-    /// 20 %, the node stays below 90 % of them.
+    /// Returns the default limit for a process that may use `available` bytes. Even if the node exceeds the limit by
+    /// the tolerated 20 %, it stays within 90 % of `available`.
     #[must_use]
     pub fn default_for(available: usize) -> Self {
         Self((available / 4 * 3).max(Self::MIN.0))
     }
 
-    /// Returns the smallest limit that holds with rows of `bytes`. See [`Self::large_rows`].
+    /// Returns the smallest limit that a node can stay within if rows have up to `bytes`. See [`Self::large_rows`].
     #[must_use]
     pub const fn for_rows(bytes: usize) -> Self {
         Self(
@@ -143,8 +149,8 @@ impl MemoryLimit {
         self.large_rows().min(ROW_BYTES_DEFAULT)
     }
 
-    /// Bytes in the receive buffer of a source, if the node reads `sources` of them. A larger message
-    /// needs a turn.
+    /// The size of each source's receive buffer, if the node reads `sources` sources. For a larger message, the source
+    /// must wait for its turn (see `TurnState`).
     #[must_use]
     pub fn receive_buffer(self, sources: usize) -> usize {
         (self.usable() / 32 / sources.max(1)).max(CAPTURE_BUFFER_BYTES_MIN)
@@ -157,28 +163,29 @@ impl MemoryLimit {
         (self.usable() / 16 / sources.max(1)).max(CAPTURE_BUFFER_BYTES_MIN)
     }
 
-    /// The part of [`Self::captured_rows`] that a WAL reader takes while it decodes. It learns the size of
-    /// a row only by decompressing it.
+    /// The part of [`Self::captured_rows`] that a WAL reader takes while it decodes. The amount is fixed, because the
+    /// reader learns the size of a row only by decompressing it.
     #[must_use]
     pub fn wal_turn(self) -> usize {
         (self.captured_rows() / 2).min(ROW_BYTES_DEFAULT)
     }
 
-    /// Returns whether a source's turn passes to the next source although it has not ended. A source
-    /// whose database or change log is down would otherwise stop the others. The turn passes at once
-    /// if there is room for all large rows that are still arriving.
+    /// Returns whether a source's unfinished `turn` passes to the next source. Otherwise a source whose database or
+    /// change log is down would block the others.
+    ///
+    /// The turn passes after `CAPTURE_TURN_MIN` if there is room for all large rows that are still arriving.
     #[must_use]
     pub fn revokes_turn(self, resident: usize, turn: TurnState, all: &[TurnState]) -> bool {
         let arriving = all.iter().filter(|it| it.held_for < CAPTURE_STALL);
-        // A row is received, and then encoded.
+        // Each row needs twice its size: one copy as received and one encoded.
         let expected: usize = arriving.map(|it| it.row_bytes * 2).sum();
         let has_room = resident.saturating_add(expected) <= self.target();
         has_room && turn.held_for >= CAPTURE_TURN_MIN
             || turn.row_bytes == 0 && turn.held_for >= CAPTURE_TURN_MAX
     }
 
-    /// Returns whether a row of `bytes` may be converted beside the row of a slow converter, although
-    /// the two exceed [`Self::large_rows`].
+    /// Returns whether there is enough free memory to convert a row of `bytes` while a slow sink or logical replica
+    /// still holds another row. The two rows may then exceed [`Self::large_rows`].
     #[must_use]
     pub const fn admits_extra_conversion(self, resident: usize, bytes: usize) -> bool {
         resident.saturating_add(bytes.saturating_mul(3)) <= self.0
@@ -215,8 +222,10 @@ impl MemoryLimit {
         (self.usable() / 16 / sinks.max(2)).max(SINK_BATCH_BYTES_MIN)
     }
 
-    /// The largest row with which the limit holds. It is also the total of the large rows that sinks and
-    /// logical replicas convert at once. Dump ranges may read as much again.
+    /// The largest row size with which a node stays within the limit.
+    ///
+    /// This is also the budget for the large rows that sinks and logical replicas convert at once. Dump ranges have a
+    /// separate budget of the same size.
     #[must_use]
     pub const fn large_rows(self) -> usize {
         self.usable() / ROWS_PER_LIMIT
@@ -307,9 +316,9 @@ impl MemoryLimit {
 
     /// Returns whether a read of `bytes` may start.
     ///
-    /// Reads leave a quarter of the ceiling to new changes and to send buffers, which never wait.
-    /// While reads hold little, one more is admitted whatever its size. A row that is larger than
-    /// the limit is therefore delivered, and other users of memory cannot starve the consumers.
+    /// Reads leave a quarter of the ceiling to new changes and to send buffers, which never wait. While admitted reads
+    /// hold at most 1/32 of the limit, one more read is admitted regardless of its size. A row that is larger than the
+    /// limit is therefore delivered, and other users of memory cannot starve the consumers.
     #[must_use]
     pub const fn admits(self, usage: Usage, ceiling: usize, bytes: usize) -> bool {
         usage.reserved.saturating_add(bytes) <= ceiling / 4 * 3 || usage.admitted <= self.0 / 32

@@ -53,7 +53,7 @@ impl<'a> RawArray<'a> {
         self.bounds.as_chunks().0.iter().map(length)
     }
 
-    /// Returns the elements, with `None` for NULL. An error is the last item.
+    /// Returns the elements, with `None` for NULL. The iterator ends after an error.
     #[inline]
     pub fn elements(&self) -> impl Iterator<Item = Result<Option<&'a [u8]>, Truncated>> + use<'a> {
         let mut reader = Reader(self.data);

@@ -49,7 +49,8 @@ fn parsed<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok()
 }
 
-/// Parses `money` into the stored integer, whose digits are those of the text in every locale.
+/// Parses `money` into the integer that PostgreSQL stores. In every locale, that integer consists of the digits of the
+/// text.
 #[must_use]
 pub fn money(text: &str) -> Option<i64> {
     let sign = text.contains(['-', '\u{2212}', '(']).then_some('-');
@@ -137,7 +138,8 @@ fn signed_time(text: &str) -> Option<i64> {
     }
 }
 
-/// Applies the sign to each part, because the smallest interval has no positive counterpart.
+/// Applies the sign to each part before adding them up, because the absolute value of the most negative interval
+/// overflows `i64`.
 fn time_with_sign(text: &str, sign: i64) -> Option<i64> {
     let (clock, fraction) = text.split_once('.').unwrap_or((text, ""));
     let mut micros = sign * i64::from(padded(&mut fraction.bytes(), 6)?);

@@ -17,13 +17,13 @@ use crate::{
 /// Values up to this size are measured by writing them, unless they are numbers or contain other values.
 const SMALL_BYTES_MAX: usize = 64;
 
-/// The text that any value may have beyond twice its size.
+/// A value's text may exceed twice its binary size by this many bytes before that counts as growth.
 const ORDINARY_BYTES: usize = 64;
 
-/// A value that is nested more deeply has a text of at least 2^64 quotes.
+/// Maximum nesting depth that is measured. The text of a more deeply nested value has at least 2^64 quotes.
 const DEPTH_MAX: usize = 64;
 
-/// The longest bounds of an array, such as `[0:1][-5:5]=`.
+/// The maximum length of an array's bounds prefix, such as `[0:1][-5:5]=`.
 const BOUNDS_BYTES_MAX: usize = 6 * "[-2147483648:-2147483648]".len() + 1;
 
 /// Returns whether the values of this built-in type, and of its arrays, never need to be measured.
@@ -102,7 +102,7 @@ impl Size {
         }
     }
 
-    /// Returns the size as a member of another value.
+    /// Returns the size of the text after it is quoted and escaped as a member of another value.
     const fn quoted(self) -> Self {
         if self.is_plain {
             return self;

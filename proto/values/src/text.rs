@@ -190,7 +190,7 @@ mod tests {
         [&u32::try_from(value.len()).unwrap().to_be_bytes(), value].concat()
     }
 
-    /// `dimensions` has the length and the lower bound of each.
+    /// Builds a binary array. Each item of `dimensions` is a dimension's length and lower bound.
     fn array_of(oid: i32, dimensions: &[[i32; 2]], elements: &[&[u8]]) -> Vec<u8> {
         let header = [dimensions.len().try_into().unwrap(), 0, oid];
         let words = header.iter().chain(dimensions.as_flattened());

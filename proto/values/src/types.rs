@@ -8,7 +8,7 @@ use pgcapture_proto::admin::v1::TypeLayout;
 #[derive(Debug, Default)]
 pub struct Types {
     layouts: HashMap<u32, TypeLayout>,
-    /// The lowest key of `layouts`, which spares each value of a built-in type the lookup.
+    /// The lowest key of `layouts`. Built-in types have lower OIDs, so they need no hash lookup.
     lowest_oid: u32,
     names: HashMap<(u32, u32), String>,
 }

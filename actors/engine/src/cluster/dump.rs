@@ -453,10 +453,11 @@ pub struct FinishedRange {
 }
 
 impl FinishedRange {
-    /// Returns the ranges that finish a table without further rows, whatever its progress is.
+    /// Returns empty ranges that mark a table as finished, regardless of its progress: a sweep, all pages, and a sweep
+    /// again.
     ///
-    /// The first sweep is for a table whose pages are all read. The pages would end its sweep without counting as a change, and
-    /// the command would have no effect.
+    /// The first sweep is for a table whose pages are all read already. Without it, the page range would mark the sweep
+    /// as done but add no new page, so the command would count as a no-op.
     #[must_use]
     pub fn all_remaining(dump: DumpId, table: u32, generation: u32, since_xid: u32) -> Vec<Self> {
         let sweep = Extent::Sweep { since_xid };

@@ -36,9 +36,9 @@ pub struct Host<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Instance {
     Absent,
-    /// It was started with the epoch and settings that the cluster state has now.
+    /// The instance was started with the epoch and settings that the cluster state has now.
     Current,
-    /// Its epoch or settings have changed since it started.
+    /// The job's epoch or settings have changed since the instance started.
     Outdated,
 }
 

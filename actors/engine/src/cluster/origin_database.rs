@@ -25,7 +25,7 @@ impl State {
         if switchovers.is_multiple_of(2) {
             return OriginDatabase::Source;
         }
-        // The replica of an upgrade that has never switched is a third database.
+        // If the current upgrade has never switched over, its replica is not the database that committed these changes.
         let upgrade = self.upgrade(source).ok().filter(|it| {
             it.is_cut_over || it.switchover.as_ref().is_some_and(Switchover::has_moved)
         });

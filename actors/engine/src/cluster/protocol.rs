@@ -48,7 +48,8 @@ pub const PROTOCOL_STATE_TOPIC: u32 = 8;
 /// Change log segments may be compressed, because no node can return to a binary that cannot read them.
 pub const PROTOCOL_COMPRESSED_LOG: u32 = 8;
 
-/// A publication may have spares, because every node reads them.
+/// Allows spare publications, which take new tables while a source's publication is locked. From this version on, every
+/// node reads them.
 pub const PROTOCOL_SPARE_PUBLICATIONS: u32 = 8;
 
 /// Allows `http://` and `https://` service URLs for topics.

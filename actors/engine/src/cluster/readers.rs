@@ -17,17 +17,17 @@ use crate::{
     slot::{confirm::Origin, history::DeliveryBound},
 };
 
-/// The kind of the spec, which has the name of the source.
+/// The kind of the spec that stores this record. The spec is named after the source.
 const KIND: &str = "readers";
-/// The nodes that are not registered have delivered no change at or after this position.
+/// Option that holds an LSN. Nodes without a registration have delivered no change at or after that LSN.
 const BOUND: &str = "bound";
-/// The end of the change log of the last node that stopped gracefully, as JSON.
+/// Option that holds the end of the change log of the last node that stopped gracefully, as JSON.
 const STOPPED_AT: &str = "stopped-at";
 /// A registration is an option whose name is this prefix and the node's ID. Its value is the end of the WAL when the node
 /// connected.
 const READER_PREFIX: &str = "reader-";
 
-/// What a node does with a source's slot.
+/// Whether a node is reading a source or has stopped gracefully.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reading {
     Active {
@@ -36,7 +36,8 @@ pub enum Reading {
         connected_at: Lsn,
         /// The current end of the server's WAL, which no owner can have passed.
         server_end: Lsn,
-        /// False if a failover can undo no delivered change, or if the next owner has the same change log.
+        /// Whether the node must register as a reader. False if a PostgreSQL failover cannot undo a delivered change,
+        /// or if the next owner has the same change log.
         needs_registration: bool,
     },
     Stopped {
@@ -62,7 +63,7 @@ impl State {
         spec.map(|it| it.options.clone()).unwrap_or_default()
     }
 
-    /// The ID distinguishes a node from an earlier one with the same name.
+    /// Returns the option name of a node's registration. It contains the node ID, because a node name can be reused.
     fn registration(&self, node: &str) -> Option<String> {
         Some(format!("{READER_PREFIX}{}", self.nodes.get(node)?.id))
     }
@@ -83,8 +84,8 @@ impl State {
         }
     }
 
-    /// Returns the change that records what `node` does with a source. Returns `None` if that is already recorded, if the
-    /// node no longer owns the source that it reads, or if older nodes cannot store the record.
+    /// Returns the spec change that records `reading` for `node`. Returns `None` if there is nothing new to record, if
+    /// the node no longer owns the source, or if older nodes cannot store the record.
     #[must_use]
     pub fn reading_change(&self, source: &str, node: &str, reading: Reading) -> Option<SpecChange> {
         let current = self.sources.get(source)?.epoch;

@@ -55,18 +55,18 @@ const SKIPPED_INCARNATIONS: u16 = 16;
 const RESTORE_KIND: &str = "restore";
 const RESTORED_AT: &str = "restored_at";
 
-/// For this many hours after a restore, a new consumer may be one that the backup lacks.
+/// For this many hours after a restore, an unknown consumer may be an existing one that was created after the backup.
 pub const UNKNOWN_CONSUMER_HOURS: i64 = 24;
 
 /// The circumstances of a restore.
 #[derive(Clone, Copy, Debug)]
 pub struct RestoreOptions {
     pub now: PgTime,
-    /// The ID under which PostgreSQL knows the cluster. A restore does not change it.
+    /// The installation ID in the ownership marks of the sources' slots. A restore does not change it.
     pub installation: ClusterId,
     /// Whether the operator wants every source and logical replica paused.
     pub pauses: bool,
-    /// Whether the operator knows of a new server history that the databases do not show.
+    /// Whether the operator asked for a gap in every stream, for example because PostgreSQL was restored too.
     pub declares_gap: bool,
 }
 
@@ -191,7 +191,8 @@ impl SourceRestore<'_> {
         source.owner = None;
         source.missing_ranges = None;
         if self.was_alone {
-            // An attestation from a time as a cluster would make a lost change log look harmless.
+            // A single node may still have an attestation from when it was part of a cluster. That attestation would
+            // hide the gap that a lost change log causes.
             source.attested = None;
         }
         self.state.epochs.insert(name.clone(), epoch);
@@ -270,7 +271,8 @@ impl SourceRestore<'_> {
                 && reached.incarnation() <= history.incarnation()
                 && history.lsn(reached) <= found.flush_lsn
         });
-        // An agent takes the incarnation from a change log that has it.
+        // If the change log survived, no incarnations need to be skipped: the agent adopts the change log's
+        // incarnation.
         let last_used = match (self.options.declares_gap, has_whole_log) {
             (false, true) if is_moved => history.incarnation(),
             (false, true) => return Ok(false),
@@ -305,14 +307,15 @@ impl SourceRestore<'_> {
         })
     }
 
-    /// Returns the position of a usable slot in the change log.
+    /// Returns the slot's confirmed LSN as a change log position. `None` if the slot is missing, invalidated or
+    /// unreachable.
     fn slot_position(&self, database: Option<&DatabaseFindings>) -> Result<Option<Lsn>, Rejection> {
         let history = self.source()?.history.clone().unwrap_or_default();
         let slot = database.and_then(|it| it.slot_lsn);
         Ok(slot.map(|lsn| history.position_of_end(lsn)))
     }
 
-    /// Predicts what the agent will find, with the agent's own rules.
+    /// Predicts whether the agent will continue or declare a gap, using the same rules as the agent.
     fn predict(&self, database: Option<&DatabaseFindings>) -> Result<SourceOutcome, Rejection> {
         let source = self.source()?;
         let consumers = |before: Option<Checkpoint>| {
@@ -371,7 +374,7 @@ impl SourceRestore<'_> {
                     }
                 }
             };
-            // The initial copy stores the first position when it has finished.
+            // A stored position proves that the initial copy has finished, because the copy writes it at its end.
             follower.is_copied |= found.is_some_and(|it| it.position.is_some());
             follower.is_paused |= self.options.pauses || outcome.is_paused();
             outcomes.push((follower.name.clone(), outcome));

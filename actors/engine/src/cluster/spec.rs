@@ -15,12 +15,12 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The kind of a source's spec, which has the name of the source.
+/// The kind of a source's spec. The spec is named after the source.
 pub const SOURCE_KIND: &str = "source";
 /// The kind of a logical replica's spec.
 const REPLICA_KIND: &str = "replica";
 
-/// The source option that is stored in its own row, because it is older than the specs.
+/// The option for a source's reader mode. It has its own row in the store, because it predates the specs.
 pub const READER_OPTION: &str = "reader";
 
 /// Maximum length of an option's value.

@@ -1,4 +1,5 @@
-//! The tables whose earlier changes the stream lacks after a source has switched to another publication.
+//! Reports the tables whose earlier changes are missing from the stream after a source has switched to another
+//! publication.
 //!
 //! The report is stored before the switch is committed, so no crash can lose it. It is due once the source has the new
 //! publication, and is removed when it has been delivered. The report of a failed switch is never due.
@@ -9,7 +10,7 @@ use super::{
 };
 use crate::dump::TableName;
 
-/// The kind of the spec, which has the name of the source.
+/// The kind of the spec that stores the report. The spec is named after the source.
 const KIND: &str = "publication-switch";
 const PUBLICATION: &str = "publication";
 /// The tables are stored as JSON, which is split over this many options. That is enough for about 1,000 tables.
@@ -19,7 +20,8 @@ const PARTS_MAX: usize = 16;
 pub struct SwitchReport {
     /// The new publication.
     pub publication: String,
-    /// `None` stands for all tables of the publication. A list that is too long to store is replaced with that.
+    /// The affected tables. `None` means all tables of the publication, and is also used if the list is too long to
+    /// store.
     pub tables: Option<Vec<TableName>>,
 }
 

@@ -1,4 +1,4 @@
-//! Tracks one node's attempts to lift the fence of a source at the end of a switchover.
+//! Tracks one node's attempts to lift a source's fence, that is, to enable writes again at the end of a switchover.
 //!
 //! A node that fails reports the source as unreachable, even if its server accepts connections. The leader then gives the source
 //! to another node, whose network path or login may work.
@@ -24,7 +24,7 @@ struct Attempt {
 pub struct UnfenceAttempts(BTreeMap<String, Attempt>);
 
 impl UnfenceAttempts {
-    /// Records an attempt of the switchover `began_at`. `failed_at` is `None` if it has lifted the fence.
+    /// Records an attempt for the switchover that began at `began_at`. `failed_at` is `None` if the attempt succeeded.
     pub fn record(&mut self, name: &str, began_at: PgTime, failed_at: Option<PgTime>) {
         let attempt = Attempt {
             began_at,
@@ -46,7 +46,8 @@ impl UnfenceAttempts {
         failed.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns how long a switchover has blocked the source's writes, if that is too long.
+    /// Returns how long an overdue switchover has blocked the source's writes. `None` if no switchover is overdue, or
+    /// if this node has lifted the fence.
     #[must_use]
     pub fn blocked_for(&self, state: &State, name: &str, now: PgTime) -> Option<Duration> {
         let switchover = state.switchover_in_progress(name)?;

@@ -9,9 +9,10 @@ use super::{
     state::State,
 };
 
-/// The reason, as a clause for the operator.
+/// Option that holds the reason why the replica may differ, as a clause for messages to the operator.
 const UNVERIFIED: &str = "unverified";
-/// Set while the source's DDL is not captured. The value tells the two directions of an upgrade's replica apart.
+/// Option that is set while the source's DDL is not captured. Its value is the direction of replication: `reverse` for
+/// an upgrade's replica after the cutover, otherwise `forward`.
 const DDL_OFF: &str = "ddl-off";
 
 impl State {
@@ -45,8 +46,10 @@ impl State {
         self.replica_option(replica, UNVERIFIED)
     }
 
-    /// Returns whether a logical replica can differ from its source although it follows: it skips conflicts, receives no DDL, or
-    /// has a reason. Returns false for any other name.
+    /// Returns whether a logical replica may differ from its source even when it is caught up. Returns false if
+    /// `replica` is not a logical replica.
+    ///
+    /// A replica may differ if it skips conflicts, has its own table list, receives no DDL or is marked as unverified.
     #[must_use]
     pub fn may_differ(&self, replica: &str) -> bool {
         let has = |option| self.replica_option(replica, option).is_some();
@@ -58,14 +61,16 @@ impl State {
         })
     }
 
-    /// Returns the change that stores a reason.
+    /// Returns the spec change that marks a replica as unverified for `reason`.
     #[must_use]
     pub fn mark_unverified(&self, replica: &str, reason: &str) -> Option<SpecChange> {
         self.replica_change(replica, &[(UNVERIFIED, Some(reason))])
     }
 
-    /// Returns the change after a verification that found no difference. `before` is the state at its start, because it says
-    /// nothing about a later reason.
+    /// Returns the spec change that clears the unverified mark after a verification found no difference.
+    ///
+    /// `before` is the state when the verification started. A reason that was stored later is kept, because the
+    /// verification does not cover it.
     #[must_use]
     pub fn mark_verified(&self, replica: &str, before: &Self) -> Option<SpecChange> {
         let reason = self.unverified_reason(replica)?;
@@ -73,8 +78,10 @@ impl State {
             .filter(|_| before.unverified_reason(replica) == Some(reason))
     }
 
-    /// Returns the change, if any, after an observation of the source's DDL capture at the time `now`. A replica lacks the
-    /// statements of any period without it.
+    /// Returns the spec change, if any, that records whether the source's DDL is captured at `now`.
+    ///
+    /// When DDL capture resumes, the replica is marked as unverified, because it lacks the DDL of the period without
+    /// capture.
     #[must_use]
     pub fn observe_ddl_capture(
         &self,
@@ -93,7 +100,8 @@ impl State {
             (true, Some(off)) if off == direction => {
                 &[(DDL_OFF, None), (UNVERIFIED, Some(&reason))]
             }
-            // The switchover in between has compared the two databases.
+            // The direction has changed since DDL capture was off. That switchover compared the two databases, so the
+            // replica is not marked as unverified.
             (true, Some(_)) => &[(DDL_OFF, None)],
             (false, _) | (true, None) => return None,
         };

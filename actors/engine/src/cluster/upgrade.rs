@@ -75,7 +75,7 @@ impl Switchover {
     /// A switchover that has blocked writes for longer than this makes the cluster unhealthy.
     const OVERDUE_AFTER: Duration = Duration::from_secs(15);
 
-    /// Returns how long ago the source was fenced, if the switchover should have ended since.
+    /// Returns the time since the source was fenced, if it exceeds `OVERDUE_AFTER` and the switchover has not ended.
     #[must_use]
     pub fn overdue_for(&self, now: PgTime) -> Option<Duration> {
         let fenced_at = self.fenced_at.filter(|_| self.phase != Phase::Ended)?;
@@ -123,7 +123,7 @@ pub enum Phase {
     Preparing,
     /// Neither database may accept writes.
     Fenced,
-    /// The source is decided, and writes are being enabled on it.
+    /// It is decided which database is the source, and writes are being enabled on that database.
     Opening,
     /// The source accepts writes.
     Ended,

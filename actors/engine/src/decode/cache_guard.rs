@@ -140,8 +140,8 @@ impl CacheGuard {
         mem::take(&mut self.misnamed).into_iter().collect()
     }
 
-    /// Notes that the last Relation message has described a partition under the name of its root.
-    /// pgoutput shows that by describing both tables, and pglogical does not.
+    /// Records that the last Relation message described a partition under its root's name. Only pglogical needs this
+    /// call: pgoutput signals the same by describing both the root and the partition.
     pub const fn mark_root(&mut self) {
         let [_, last] = self.session.described;
         self.session.described = [last; 2];

@@ -114,7 +114,8 @@ pub fn escape_invalid_utf8(bytes: &[u8]) -> Cow<'_, str> {
     Cow::Owned(text)
 }
 
-/// Makes JSON valid again after [`escape_invalid_utf8`], so that its strings contain the escapes.
+/// Escapes the backslash of each `\xNN` that [`escape_invalid_utf8`] wrote into a JSON text, so that the JSON is valid
+/// again.
 #[must_use]
 pub fn quote_escapes(json: &str) -> Cow<'_, str> {
     if !json.contains(r"\x") {

@@ -28,7 +28,7 @@ pub struct Transcoder {
     /// The column type OIDs of each relation, from its latest description.
     relations: HashMap<u32, Vec<u32>>,
     message: Vec<u8>,
-    /// An unknown type inside a value of `message`.
+    /// The OID of an unknown type that was found nested in a value of `message`.
     unknown: Option<u32>,
 }
 
@@ -58,7 +58,7 @@ impl Transcoder {
         }
     }
 
-    /// Keeps the types that have been dropped since `earlier` was created. Older rows still have them.
+    /// Takes over the types of `earlier` that have since been dropped, because older rows in the WAL still use them.
     pub fn keep_types_of(&mut self, earlier: Self) {
         self.shapes.add_dropped(earlier.shapes);
     }
@@ -96,8 +96,8 @@ impl Transcoder {
     /// Converts the text in a binary COPY row to UTF-8. `columns` holds the column type OIDs, with
     /// `None` for a column that was cast to text.
     ///
-    /// A value of an unknown type is copied unchanged. A dump that converts text has read all types in
-    /// the snapshot of its rows, and one that only remaps OIDs needs no other types.
+    /// A value of an unknown type is copied unchanged, which is safe for both callers. A dump that converts text has
+    /// loaded all types in the same snapshot as its rows. A dump that only remaps OIDs does not need the other types.
     pub fn copy_row(&mut self, row: &[u8], columns: &[Option<u32>]) -> Option<&[u8]> {
         self.message.clear();
         let mut pieces = ByteReader(row);

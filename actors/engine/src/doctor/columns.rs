@@ -12,7 +12,7 @@ use crate::{
     units::human_bytes,
 };
 
-/// From this many TOASTed bytes a row on, logging whole old rows multiplies a table's WAL.
+/// With at least this many TOASTed bytes per row, logging whole old rows multiplies a table's WAL volume.
 const WIDE_ROW_BYTES: u64 = 64 << 10;
 
 fn names(facts: &SourceFacts, is_affected: impl Fn(&TableDetails) -> bool) -> Fact<Vec<String>> {

@@ -29,7 +29,7 @@ impl From<&Self> for ProbeError {
     }
 }
 
-/// The source that exists or is planned.
+/// The settings of the source to check. The source may not have been added yet.
 #[derive(Clone, Debug, Default)]
 pub struct SourceSpec {
     pub name: String,
@@ -63,7 +63,7 @@ pub struct SourceFacts {
     /// Whether every host is a Unix socket or a loopback address.
     pub is_local: bool,
     pub database: String,
-    /// The least difference between the server's clock and ours that explains the measurement.
+    /// A lower bound for the difference between the server's clock and the local clock.
     pub clock_skew: Fact<Duration>,
     pub server: Fact<Server>,
     pub settings: Fact<Settings>,
@@ -172,9 +172,9 @@ pub struct Holder {
 pub struct Standbys {
     /// The number of connected physical standbys.
     pub count: u32,
-    /// The number of those that report logical slots of their own through `hot_standby_feedback`.
+    /// The number of connected standbys that report logical slots of their own through `hot_standby_feedback`.
     pub with_logical_slots: u32,
-    /// If commits can wait for pgcapture, the statements that prevent it.
+    /// SQL that stops PostgreSQL from counting pgcapture as a synchronous standby. `None` if it is not counted.
     pub synchronous_fix: Option<String>,
 }
 
@@ -182,7 +182,8 @@ pub struct Standbys {
 pub struct Transactions {
     /// Write transactions older than [`SourceSpec::transaction_age`], oldest first.
     pub long: Vec<LongTransaction>,
-    /// The number of lasting write transactions whose start the role may not see.
+    /// The number of write transactions whose start time is hidden from the role, and that were still open after a
+    /// short wait.
     pub hidden: usize,
 }
 
@@ -198,11 +199,11 @@ pub struct LongTransaction {
 pub struct Catalog {
     pub publication: Option<Publication>,
     pub tables: Vec<Table>,
-    /// The tables in relation to the source's patterns.
+    /// The result of matching the tables against the source's patterns.
     pub coverage: Coverage,
     /// Published tables with a row filter or a column list.
     pub filtered: Vec<u32>,
-    /// Those whose filter or list conflicts with their replica identity.
+    /// The tables in `filtered` whose row filter or column list conflicts with their replica identity.
     pub conflicting: Vec<u32>,
 }
 

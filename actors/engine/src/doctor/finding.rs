@@ -71,7 +71,7 @@ impl Finding {
         self
     }
 
-    /// Like [`Self::objects`], for a finding that exists only if it affects an object.
+    /// Like [`Self::objects`], but returns `None` if `names` is empty.
     pub fn if_any(self, names: impl IntoIterator<Item = String>) -> Option<Self> {
         Some(self.objects(names)).filter(|it| it.0.object_count > 0)
     }

@@ -24,7 +24,8 @@ const UNFIT_FILE_SYSTEMS: [(u32, &str); 6] = [
 /// An election needs several round trips within its timeout.
 const ROUND_TRIPS_PER_ELECTION: u32 = 5;
 
-/// The process can exceed `limits.memory` by 20 %, and the kernel charges its own memory too.
+/// Minimum available memory as a percentage of `limits.memory`. The process can exceed that limit by 20 %, and the
+/// kernel charges its own memory too.
 const AVAILABLE_PERCENT_MIN: u128 = 130;
 
 #[derive(Clone, Debug)]
@@ -66,7 +67,7 @@ pub struct PeerResponse {
 pub struct Limits {
     pub open_files: u64,
     pub sessions: u32,
-    /// `limits.memory`, and the cgroup's limit or else the machine's memory.
+    /// The value of `limits.memory`, and the available memory: the cgroup's limit, or else the machine's memory.
     pub memory: Option<(u64, u64)>,
     /// `limits.max_row`.
     pub row_bytes_max: u64,
@@ -93,7 +94,7 @@ pub struct Certificates {
 
 #[derive(Clone, Debug, Default)]
 pub struct Expiry {
-    /// Names the certificate and its end, such as "the node certificate expires in 9 days".
+    /// Names the certificate and its expiry, such as "the node certificate expires in 9 days".
     pub text: String,
     pub is_past: bool,
     pub is_near: bool,
@@ -113,8 +114,8 @@ pub fn judge(facts: &NodeFacts) -> Vec<api::Finding> {
     results.collect()
 }
 
-/// Returns the least clock difference that explains a remote time read between two local times.
-/// All times are in microseconds.
+/// Returns a lower bound for the skew of a remote clock that showed `remote` between the local times `before` and
+/// `after`. All times are in microseconds.
 #[must_use]
 pub fn clock_skew(before: i64, remote: i64, after: i64) -> Duration {
     let skew = before

@@ -15,7 +15,8 @@ use crate::{
     },
 };
 
-/// Returns the user's requested tables that are not captured for one of the reasons.
+/// Returns the requested tables that are not captured for a reason that `is_reason` accepts. Omits pgcapture's own
+/// tables.
 fn missing(catalog: &Catalog, is_reason: fn(&MissingReason) -> bool) -> Vec<&Missing> {
     let missing = catalog.coverage.missing.iter();
     let missing = missing.filter(|it| it.table.schema != OWN_SCHEMA && is_reason(&it.reason));
@@ -26,7 +27,7 @@ fn names(missing: &[&Missing]) -> Vec<String> {
     missing.iter().map(|it| sql_name(&it.table)).collect()
 }
 
-/// Several tables can share a fix that alters the publication.
+/// Removes duplicate statements, because several tables can share a fix that alters the publication.
 fn distinct(statements: impl Iterator<Item = String>) -> impl Iterator<Item = String> {
     let mut seen = BTreeSet::new();
     statements.filter(move |it| seen.insert(it.clone()))
@@ -46,7 +47,8 @@ fn write_blocked(catalog: &Catalog, publication: &Publication) -> Vec<(TableName
 pub(super) fn privilege(spec: &SourceSpec, facts: &SourceFacts) -> Fact<Vec<Finding>> {
     let (role, catalog) = (facts.role.as_ref()?, facts.catalog.as_ref()?);
     let (name, database) = (quote_ident(&role.name), quote_ident(&facts.database));
-    // `source add` fails without these privileges. A running source only misses tables.
+    // A missing privilege is an error before the source is added, because `source add` would fail. For a running source
+    // it is a warning, because some tables are merely not captured.
     let finding = |evidence: String| match spec.registered {
         None => Finding::error(evidence).code(&source::PRIVILEGE_MISSING),
         Some(_) => Finding::warning(evidence).code(&source::PRIVILEGE_MISSING),

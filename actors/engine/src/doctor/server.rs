@@ -246,7 +246,7 @@ pub(super) fn sender_timeout(_: &SourceSpec, facts: &SourceFacts) -> Fact<Vec<Fi
     let finding = Finding::warning(format!(
         "{evidence}: a frozen node can delay a shutdown of PostgreSQL {delay}"
     ));
-    // A setting of the role needs no superuser, and does not affect the standbys of other roles.
+    // The fix uses `ALTER ROLE`, which needs no superuser and does not affect standbys that connect as other roles.
     let scope = match setting.source.as_str() {
         "client" => return Ok(vec![finding.next("set it to 10s in the URL's options")]),
         "database user" => format!(" IN DATABASE {}", quote_ident(&facts.database)),

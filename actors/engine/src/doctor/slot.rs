@@ -12,7 +12,7 @@ use crate::{
     units::human_bytes,
 };
 
-/// The share of `max_slot_wal_keep_size` from which retained WAL is reported.
+/// Retained WAL is reported once it reaches this percentage of `max_slot_wal_keep_size`.
 const KEEP_SIZE_ALERT_PERCENT: u8 = 80;
 
 fn no_slot() -> Fact<Vec<Finding>> {
@@ -25,7 +25,7 @@ fn size_setting(facts: &SourceFacts, name: &str) -> Fact<Option<u64>> {
     Ok(number.and_then(|it| u64::try_from(it).ok()))
 }
 
-/// Returns whether the holder is an agent of this cluster. Without a cluster, any agent counts.
+/// Returns whether the slot's holder is an agent of this cluster. If the source has not been added, any agent counts.
 fn is_agent(spec: &SourceSpec, holder: &Holder) -> bool {
     let Some(registered) = &spec.registered else {
         return holder.application.starts_with(APPLICATION_PREFIX);

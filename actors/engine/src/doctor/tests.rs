@@ -1,4 +1,4 @@
-//! Tests of the judgements whose faults the end-to-end tests cannot plant.
+//! Tests of the checks for problems that the end-to-end tests cannot reproduce.
 
 use std::{collections::BTreeSet, time::Duration};
 

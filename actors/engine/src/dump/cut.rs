@@ -75,7 +75,7 @@ impl Cutter {
         }
     }
 
-    /// Skips the pages that have finished since, including ranges that another cutter produced.
+    /// Skips the pages that have finished since this cutter was created, including ranges that another cutter produced.
     pub fn skip_done(&mut self, table: &DumpTable) {
         if table.wanted.ranges().is_none() {
             self.taken.insert_all(&table.done);

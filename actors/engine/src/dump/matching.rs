@@ -1,5 +1,5 @@
-//! Decides which heaps of two catalog lookups are the same: those of the source and a dump source when a dump is
-//! planned, and those of the plan and a dump source when a table is replanned.
+//! Matches physical tables (heaps) between two catalog lookups. Planning a dump compares the source with a dump source.
+//! Replanning a table compares the plan with a dump source.
 //!
 //! The source and its standbys share their OIDs. Each logical replica has its own.
 
@@ -12,7 +12,7 @@ use crate::cluster::DumpTable;
 #[derive(Clone, Debug, Default)]
 pub struct Lookup<'a> {
     pub heaps: Vec<FoundHeap<'a>>,
-    /// The logical replica that has responded. `None` for the source or a standby.
+    /// The logical replica on which the lookup ran. `None` for the source or a standby.
     pub replica: Option<&'a str>,
 }
 
@@ -39,15 +39,16 @@ pub enum ByName {
 pub enum BySiblings<'a> {
     /// The partition has another name now. The index refers to [`Lookup::heaps`].
     Renamed(usize),
-    /// The plan covers every partition that has rows. The dump reads the namesake if there is one.
+    /// The plan covers every partition that has rows. The dump reads the `namesake` of `ByName::Unclear`, if there is
+    /// one.
     Covered,
     /// This partition is not in the plan, and may have the planned partition's rows.
     Unplanned(&'a TableName),
 }
 
 impl<'a> Lookup<'a> {
-    /// Returns a heap of the source that the dump source lacks. On a standby, that includes a table that the source has
-    /// replaced under its name.
+    /// Returns a heap of the source that the dump source lacks. On a standby, a table with the same name but another
+    /// OID counts as missing.
     #[must_use]
     pub fn first_missing<'s>(&self, of_source: &'s [Heap]) -> Option<&'s Heap> {
         let oid = |heap: &Heap| self.replica.is_none().then_some(heap.oid);
@@ -75,7 +76,8 @@ impl<'a> Lookup<'a> {
         }
     }
 
-    /// `plan` has all tables of the dump.
+    /// Determines what happened to a planned partition from the current partitions of its partitioned table. `plan` has
+    /// all tables of the dump.
     #[must_use]
     pub fn by_siblings(&self, table: &DumpTable, plan: &[Arc<DumpTable>]) -> BySiblings<'a> {
         if let Some(index) = self.with_oid_of(table) {
@@ -96,7 +98,8 @@ impl<'a> Lookup<'a> {
         })
     }
 
-    /// Finds nothing on a dump source whose OIDs are not those of the plan.
+    /// Returns the index of the heap with the planned table's OID. Returns `None` if this dump source does not share
+    /// its OIDs with the server on which the table was planned.
     fn with_oid_of(&self, table: &DumpTable) -> Option<usize> {
         let shares_oids = self.replica == table.wanted.pin().map(|it| it.replica.as_str());
         self.heaps

@@ -82,7 +82,7 @@ pub struct Progress {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableStatus {
-    /// The heap that is read.
+    /// The physical table that is read, such as one partition.
     pub name: TableName,
     /// The table name under which the rows are delivered.
     pub label: TableName,

@@ -335,8 +335,8 @@ impl BatchBuilder {
     /// Returns the collected entries as a batch and resets the builder.
     pub fn finish(&mut self, resume_lsn: Lsn, commit_time: PgTime) -> Batch {
         let entries = self.buffer.split().freeze();
-        // A next batch of this size would outgrow the rest of the allocation, and be copied to a
-        // larger one. Allocations of one size are also reused without page faults.
+        // Start a new allocation if another batch of this size would not fit, because growing the buffer would copy the
+        // batch. Allocations of equal size are also reused without page faults.
         if self.buffer.capacity() < entries.len() {
             self.buffer = BytesMut::new();
         }

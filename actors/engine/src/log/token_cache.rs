@@ -9,7 +9,7 @@ use serde_json::Value;
 /// The lifetime assumed when the issuer reports none.
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(300);
 
-/// The minimum time between a request and the next one that a rejection or a failure causes. Issuers limit or bill
+/// The minimum time before a new token is requested after a rejected token or a failed request. Issuers limit or bill
 /// requests, and a broker may reject every token.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -26,7 +26,8 @@ pub fn lifetime(
     };
     seconds(expires_in).or_else(|| {
         let left = seconds(claims?.get("exp")?)?.saturating_sub(unix_now);
-        // A clock that is ahead of the issuer's must not cause a request for every connection.
+        // If the local clock is ahead of the issuer's, the token looks expired. The minimum lifetime prevents a token
+        // request for every connection.
         Some(left.max(RETRY_INTERVAL))
     })
 }

@@ -61,10 +61,10 @@ impl LedgerEnds {
         }
     }
 
-    /// Returns the newest known entry of the ledgers before `ledger`, whose first entry is `entry`.
+    /// Returns the newest known entry of the ledgers before `ledger`. `entry` is the first entry of `ledger`.
     fn predecessor(&self, ledger: u64, entry: &EntrySummary) -> Option<&EntrySummary> {
         let (_, newest) = self.0.range(..ledger).next_back()?;
-        // Otherwise the record belongs to a deleted topic of the same name.
+        // A remembered entry that does not precede `entry` belongs to a deleted topic of the same name.
         (newest.last < entry.last).then_some(newest)
     }
 
@@ -122,7 +122,7 @@ impl LedgerEnds {
 pub enum EndSource {
     /// The topic's last message. The saved end is outdated.
     Topic,
-    /// Both have the same last entry. The saved end may add progress made while the source was
+    /// The topic and the saved end have the same last entry. The saved end may add progress made while the source was
     /// idle.
     Both,
     /// The saved end. All messages before it were deleted or are invalid.

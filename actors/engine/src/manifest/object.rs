@@ -142,14 +142,14 @@ impl Settings {
 /// The objects that a file declares.
 pub type Manifest = BTreeMap<ObjectId, Settings>;
 
-/// The part of pgcapture that defines an object, which a manifest therefore must not declare.
+/// The part of pgcapture that manages an object. A manifest must not declare an object that has an owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Owner {
     /// A section of the node's configuration file.
     NodeConfig,
-    /// The upgrade of this source.
+    /// The upgrade of the named source.
     Upgrade(String),
-    /// This sink, whose subscription the consumer is.
+    /// The named sink. The object is the consumer through which that sink reads.
     Sink(String),
 }
 
@@ -179,7 +179,7 @@ pub struct Existing {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cluster {
     pub objects: BTreeMap<ObjectId, Existing>,
-    /// An object of the configuration file is listed here even if the node could not add it.
+    /// The owner of each managed object. Includes objects of the configuration file that the node could not add.
     pub owners: BTreeMap<ObjectId, Owner>,
 }
 

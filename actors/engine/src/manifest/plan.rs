@@ -63,7 +63,7 @@ pub struct Change {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejection {
     pub id: ObjectId,
-    /// The setting, unless the whole object is meant.
+    /// The rejected setting. `None` if the whole object is rejected.
     pub key: Option<String>,
     pub reason: String,
     pub next: String,
@@ -72,13 +72,13 @@ pub struct Rejection {
 /// How a setting of an existing object is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rule {
-    /// Omitting it restores the default.
+    /// The setting can be updated. Omitting it from the manifest restores the default.
     InPlace,
-    /// Omitting it keeps the current value, because there is no fixed default to return to.
+    /// The setting can be updated. Omitting it keeps the current value, because there is no fixed default to return to.
     InPlaceIfSet,
     Immutable,
     ImmutableIfSet,
-    /// It applies only when the object is created.
+    /// The setting applies only when the object is created.
     Initial,
 }
 

@@ -7,7 +7,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::sink::settings::RULE_OPTIONS;
 
-/// Stands for the stored query.
+/// Replaces the query string of a URL in output. In a manifest, it refers to the stored query string.
 pub const PLACEHOLDER: &str = "?REDACTED";
 
 /// Returns the value of a sink's option in the form that may be printed.

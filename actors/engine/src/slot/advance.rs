@@ -14,9 +14,10 @@ const CPU_SHARE_DIVISOR: u32 = 50;
 /// Maximum interval between moves. A node that takes over the source starts at the slot.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// While one open transaction holds the restart LSN, each advance rereads more WAL and frees none.
-/// The time of each advance is then this multiple of the last one's, so that all of them together
-/// read 8/7 of that WAL. `PAUSE_MAX` does not apply.
+/// Growth factor of the interval between advances while one open transaction holds back the restart LSN.
+///
+/// Each such advance rereads more WAL and frees none. With this factor, all of them together read 8/7 of that WAL.
+/// `PAUSE_MAX` does not apply.
 const PINNED_GROWTH: u32 = 8;
 
 /// A move is always due once it would release 1/N of the source's retained WAL limit.
@@ -25,11 +26,12 @@ const WAL_LIMIT_DIVISOR: u64 = 8;
 /// A move is expensive if an advance would read more WAL than this.
 const CHEAP_BYTES_MAX: u64 = 4 << 20;
 
-/// The minimum interval after an expensive move, and the longest wait for a successor's position.
+/// The minimum interval after an expensive move. Also the longest wait for the target to reach the successor slot's
+/// position.
 const EXPENSIVE_PAUSE: Duration = Duration::from_secs(5);
 
-/// The back-off after a successor was abandoned doubles up to this time. One slow transaction must not
-/// cost a minute of advances.
+/// The back-off after a successor slot was abandoned doubles up to this time. It starts lower, so that one slow
+/// transaction does not force a minute of expensive advances.
 const SUCCESSOR_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// The state on which a decision is based. All positions are the server's LSNs.
@@ -44,7 +46,7 @@ pub struct SlotProgress {
     /// Whether the reader has a backlog.
     pub is_behind: bool,
     pub may_replace: bool,
-    /// The ID of the oldest open transaction. `None` if the slot must move regardless of it.
+    /// The ID of the oldest open transaction. `None` if open transactions must not delay a move.
     pub oldest_xid: Option<u32>,
 }
 
@@ -66,7 +68,8 @@ pub struct AdvancePace {
     successor_backoff: Duration,
     /// The restart LSN before the last advance, and the time of the first advance from there.
     restart: Option<(Lsn, Duration)>,
-    /// The same for a restart LSN together with the oldest open transaction.
+    /// The restart LSN and the oldest open transaction before the last advance, and the time of the first advance with
+    /// that pair.
     pin: Option<((Lsn, u32), Duration)>,
 }
 
@@ -108,7 +111,8 @@ impl AdvancePace {
         })
     }
 
-    /// Returns the time from the first to the last advance that a still open transaction made useless.
+    /// Returns how long the oldest open transaction has held back the restart LSN, measured from the first to the last
+    /// advance that freed no WAL.
     #[must_use]
     pub fn pinned_for(&self, slot: &SlotProgress) -> Duration {
         let pin = self.pin.filter(|(pin, _)| Some(*pin) == slot.pin());

@@ -70,8 +70,8 @@ pub struct Origin {
     pub resume_lsn: Lsn,
 }
 
-/// Returns the LSN up to which all durable entries are consumed. `low_watermark` is the low watermark.
-/// `None` means that there are no subscriptions to wait for.
+/// Returns the LSN up to which all durable entries are consumed. `low_watermark` is `None` if there are no
+/// subscriptions to wait for.
 #[must_use]
 pub fn consumed(durable: Origin, low_watermark: Option<Checkpoint>) -> Lsn {
     match low_watermark {
@@ -83,8 +83,8 @@ pub fn consumed(durable: Origin, low_watermark: Option<Checkpoint>) -> Lsn {
 /// Returns the LSN that the cursors alone prove to be consumed. It can be confirmed without an
 /// attestation.
 ///
-/// A replica's first cursor can be past the last entry. The result is not, because a new consumer starts
-/// at that entry, and only an attestation can show a later owner that it has missed nothing.
+/// A logical replica's first cursor can be past the last durable entry, but the result is capped at that entry. A new
+/// consumer starts there, and only an attestation can show a later owner that this consumer has missed nothing.
 #[must_use]
 pub fn proved_by_cursors(durable: Origin, low_watermark: Option<Checkpoint>) -> Lsn {
     let low_watermark = low_watermark.min(durable.previous);
@@ -371,8 +371,10 @@ pub fn before_gap(tail: Origin, low_watermark: Option<Checkpoint>) -> Option<Ori
     })
 }
 
-/// Returns the position up to which consumers lack nothing, given that they have everything up to `start`. `ends` are ends of
-/// change logs. A checkpoint alone does not show whether its transaction has further entries.
+/// Returns the LSN up to which consumers have every change, given that they have everything up to `start`.
+///
+/// `ends` are the ends of change logs. An end with no entry after `start.previous` proves that nothing is missing up to
+/// its resume LSN. A checkpoint alone does not show whether its transaction has further entries.
 #[must_use]
 pub fn complete_until(start: Origin, ends: impl IntoIterator<Item = Origin>) -> Lsn {
     let reached = ends

@@ -16,7 +16,7 @@ const PAGE_BYTES: u64 = 8 * 1024;
 /// The size of a record with several full-page images.
 const RECORD_BYTES_MAX: u64 = 8 * PAGE_BYTES;
 
-/// What the reader knows at one moment.
+/// A sample of the reader's progress and of the server's WAL end.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReadPosition {
     /// The reader has received every captured change up to here.
@@ -93,8 +93,10 @@ impl Delays {
     }
 }
 
-/// Without a commit, the server flushes only whole pages. Its WAL can then end within a record, which
-/// no reader can pass before the next flush.
+/// Returns whether a reader at `received` has caught up with the server's WAL `end`.
+///
+/// Without a commit, the server flushes only whole pages. Its WAL can then end within a record, which no reader can
+/// pass before the next flush.
 const fn has_reached(received: Lsn, end: Lsn) -> bool {
     let left = end.0.saturating_sub(received.0);
     left == 0 || (end.0.is_multiple_of(PAGE_BYTES) && left <= RECORD_BYTES_MAX)

@@ -39,11 +39,11 @@ impl fmt::Display for ClusterId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionOwner {
     pub job: i32,
-    /// The low 31 bits of the epoch. A restore makes epochs larger than that.
+    /// The low 31 bits of the epoch. After a restore, the whole epoch does not fit in 31 bits.
     pub epoch: i32,
 }
 
-/// Epochs are compared modulo 2³¹, so a larger distance leaves their order unknown.
+/// Epochs are compared modulo 2³¹. Two epochs that are further apart than this have no known order.
 const EPOCH_DISTANCE_MAX: i32 = 1 << 20;
 
 impl SessionOwner {

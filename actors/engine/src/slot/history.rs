@@ -112,25 +112,28 @@ pub struct History {
     pub branches: Vec<Branch>,
 }
 
-/// How far a source may have been delivered, apart from this node's change log.
+/// An upper bound for the changes of a source that consumers may have received from the change logs of other nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeliveryBound {
     /// No change at or after this position was delivered, unless a node is `unfinished`.
     pub position: Lsn,
-    /// Set if another node has not recorded how far it has read. It is the end of the WAL when that node last connected.
+    /// Set if another node has not recorded how far it has read. The value is the server's WAL end when that node last
+    /// connected.
     pub unfinished: Option<Lsn>,
     /// The end of the change log of the last node that stopped gracefully.
     pub stopped_at: Option<Origin>,
 }
 
 impl DeliveryBound {
-    /// Returns whether changes from `branch_point` on may have been delivered that a change log that ends at `end` lacks.
+    /// Returns whether consumers may have received changes after both `branch_point` and `end`, which is the end of
+    /// this node's change log.
     #[must_use]
     pub fn may_exceed(self, branch_point: Lsn, end: Lsn) -> bool {
         self.unfinished.is_some() || self.position > branch_point.max(end)
     }
 
-    /// Returns the position at which a history that diverges at `branch_point` was left.
+    /// Returns how far the abandoned history is taken to have been read. It diverges at `branch_point`, and this node's
+    /// change log ends at `end`.
     #[must_use]
     pub fn left_at(self, branch_point: Lsn, end: Lsn) -> Lsn {
         let assumed = self.unfinished.map_or(Lsn::ZERO, |_| branch_point);

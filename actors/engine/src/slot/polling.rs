@@ -11,8 +11,8 @@ use crate::{decode::wal::Format, slot::reader_choice::ReadProgress};
 /// The shortest time from one COPY call to the next.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A walsender that reads fewer bytes of WAL per second is not limited by its CPU. It is blocked, or
-/// is sending one huge transaction.
+/// Minimum walsender rate for polling to start, in bytes of WAL per second. A slower walsender is not limited by its
+/// CPU: it is blocked, or is sending one huge transaction.
 const RATE_MIN: u64 = 2 << 20;
 
 /// Polling starts only if the WAL to reread is at most this multiple of the backlog. Rereading is
@@ -23,7 +23,8 @@ const REREAD_PER_BACKLOG_MAX: u64 = 8;
 /// The next walsender has to reread that WAL.
 const REREAD_BYTES_MAX: u64 = 512 << 20;
 
-/// One slot is the temporary copy, one is for a marker or an old row, and one is left for other clients.
+/// Polling needs this many free replication slots: one for the temporary copy, one for a marker or an old row, and one
+/// that is left for other clients.
 const FREE_SLOTS_MIN: u32 = 3;
 
 /// The period over which the rate of polling is measured. An older sample of a walsender is ignored.

@@ -11,9 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::lsn::Lsn;
 
-/// The period over which rates are measured. PostgreSQL logs its running transactions at the same
-/// interval. A slot that takes over decodes again from such a record, which is little WAL after a
-/// window with low load.
+/// The period over which rates are measured.
+///
+/// PostgreSQL writes a running-transactions record at the same interval. When the slot reader takes over, it decodes
+/// again from such a record. After a window with low load, that is little WAL.
 const WINDOW: Duration = Duration::from_secs(15);
 
 /// A WAL rate in bytes/s that any walsender can keep up with.
@@ -27,8 +28,8 @@ const SLOT_RATE_ASSUMED: u64 = 16 << 20;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
-/// At the start, `auto` takes the WAL reader for a backlog that is smaller by this factor. There is no
-/// walsender to stop, and a new one would first have to reread the WAL from the restart LSN.
+/// At startup, the backlog threshold for the WAL reader is divided by this factor. There is no walsender to stop, and a
+/// new one would first have to reread the WAL from the restart LSN.
 const START_DIVISOR: u64 = 8;
 
 /// The configured reader mode of a source.

@@ -3,7 +3,8 @@
 
 use crate::lsn::Lsn;
 
-/// The first distance that [`CommitSearch`] tries. The transaction is usually the next one.
+/// The first step of [`CommitSearch`], in bytes of WAL. It is small, because the undecodable transaction is usually the
+/// next one.
 const FIRST_STEP: u64 = 1 << 12;
 
 /// The size of the largest WAL page header. With `wal_level = logical`, every commit record is longer.
@@ -23,7 +24,8 @@ pub enum Undecodable {
 }
 
 impl Undecodable {
-    /// Returns the state after a run that ended at such a transaction, or for another reason.
+    /// Returns the state after a run of the pipeline. `is_undecodable` means that the run ended at an undecodable
+    /// transaction.
     #[must_use]
     pub const fn after_run(self, is_undecodable: bool) -> Self {
         match (self, is_undecodable) {
@@ -42,7 +44,8 @@ pub struct CommitSearch {
     good: u64,
     /// Decoding up to here fails.
     bad: u64,
-    /// Doubles after each success, because the server reads all the WAL that is tried.
+    /// The maximum distance from `good` to the next attempt. It starts small, because the server reads all the WAL of
+    /// an attempt, and doubles after each success.
     step: u64,
 }
 
@@ -57,7 +60,7 @@ impl CommitSearch {
         }
     }
 
-    /// Returns `None` when the search has ended.
+    /// Returns the next position to decode up to, or `None` when the search has ended.
     #[must_use]
     pub fn next_end(&self) -> Option<Lsn> {
         let half = self.bad.saturating_sub(self.good) / 2;

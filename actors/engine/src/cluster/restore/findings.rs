@@ -27,7 +27,7 @@ pub struct DatabaseFindings {
     pub server: Server,
     /// The end of the server's WAL.
     pub flush_lsn: Lsn,
-    /// Whether the database has the fence of a switchover, or the same setting from an operator.
+    /// Whether the database was set to read-only, by a switchover or by an operator.
     pub is_read_only: bool,
     pub publication_oid: Option<u32>,
     /// The ownership mark in the publication's comment.
@@ -40,9 +40,9 @@ pub struct DatabaseFindings {
 /// The findings about a logical replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaFindings {
-    /// The position in the replica's database, if it has one.
+    /// The applied position that is stored in the replica's database, if any.
     pub position: Option<Checkpoint>,
-    /// The number of the source's commits after that position and before the slot. `None` if the
-    /// WAL cannot show it.
+    /// The number of source commits between `position` and the slot's position. `None` if they cannot be counted from
+    /// the WAL.
     pub missing_commits: Option<u64>,
 }

@@ -58,15 +58,16 @@ pub enum UpgradeOutcome {
 pub enum ReplicaOutcome {
     /// The replica resumes from the position in its database.
     Continues,
-    /// Nothing was committed between the replica's position and this position of the slot. The
-    /// caller stores the slot's position in the replica, which then passes the gap.
+    /// Holds the slot's position. Nothing was committed between the replica's position and the slot's. The caller
+    /// stores the slot's position in the replica, so that the replica does not halt at the gap.
     Advances(Lsn),
     /// The replica may lack changes, and halts at the gap.
     Halts,
     /// The replica's database has no position: the replica was removed, or its copy is unfinished.
     NoPosition,
     Unreachable,
-    /// The source's address may be outdated, and a replica also reads directly from its source.
+    /// The source is paused and its address may be outdated. The replica is paused too, because it also connects to the
+    /// source directly.
     SourcePaused,
 }
 

@@ -22,14 +22,16 @@ fn put(shapes: &Shapes, oid: u32, text: &[u8], out: &mut Vec<u8>, depth: u32) ->
         Shape::Domain(base) => put(shapes, base, text, out, depth)?,
         Shape::Text => out.extend(text),
         Shape::VersionedText => out.extend([VERSION].iter().chain(text)),
-        // Only a currency symbol is not ASCII.
+        // Lossy conversion is safe: the only non-ASCII text in these types is the currency symbol of `money`.
         Shape::Opaque => from_text::put(oid, &String::from_utf8_lossy(text), out)?,
-        // An array with other lower bounds than 1 starts with them, and the conversion would lose them.
+        // An array whose lower bounds are not 1 starts with `[`. It stays text, because the conversion would lose its
+        // bounds.
         Shape::Array if text.starts_with(b"{") => {
             let (element, text) = (element_type(oid)?, str::from_utf8(text).ok()?);
             from_text::array(element, text, out, |text, out| member(element, text, out)).ok()?;
         }
-        // A range without bounds would be converted even if its subtype has no binary format.
+        // Check the subtype first. Otherwise an empty or unbounded range would be converted even if its subtype has no
+        // binary format.
         Shape::Range(bound) if ELEMENT_TYPES.iter().any(|(_, it)| *it == bound) => {
             from_text::range(str::from_utf8(text).ok()?, out, |text, out| {
                 member(bound, text, out)

@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 
-/// Every temporary table has a type, so dropped types could add up without this limit.
+/// Maximum number of dropped types that are remembered. Every temporary table has a type, so they could otherwise
+/// accumulate without bound.
 const DROPPED_MAX: usize = 100_000;
 
 /// The layout of a type's binary format, in enough detail to find text in the database's encoding.

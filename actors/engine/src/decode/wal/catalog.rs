@@ -106,8 +106,8 @@ impl Catalog {
         self.files.get_mut(*self.by_oid.get(&oid)?)
     }
 
-    /// Returns the scope of a write to a system catalog's file. An unknown file may be any catalog
-    /// that was rewritten.
+    /// Returns how much of this catalog a write to a system catalog's file may invalidate. An unknown file may belong
+    /// to any system catalog that was rewritten.
     pub(super) fn scope_of(&mut self, file: FileNode) -> Scope {
         self.by_node(file).map_or(Scope::Anything, |it| it.scope)
     }

@@ -15,8 +15,8 @@ pub(super) const fn precedes(xid: u32, other: u32) -> bool {
 /// Objects with this OID or higher were created after `initdb`.
 const FIRST_NORMAL_OID: u32 = 16_384;
 
-/// Types that are always loaded, because a column that was dropped or retyped probably had one:
-/// `bool`, `bytea`, the numbers, the strings, the dates and times, `uuid`, `json` and `jsonb`.
+/// Types that are always loaded, because a dropped or retyped column probably had one of them: `bool`, `bytea`, the
+/// numbers, the strings, the dates and times, `uuid`, `json` and `jsonb`.
 const COMMON_TYPES: [u32; 19] = [
     16, 17, 20, 21, 23, 700, 701, 1700, 25, 1042, 1043, 1082, 1083, 1114, 1184, 1186, 2950, 114,
     3802,
@@ -197,7 +197,7 @@ pub(super) enum Scope {
 }
 
 impl Class {
-    /// Returns the scope of a write to this relation.
+    /// Returns how much of the loaded catalog a write to this relation may invalidate.
     pub(super) fn scope(&self) -> Scope {
         match self.name.as_str() {
             _ if self.oid >= FIRST_NORMAL_OID => Scope::Nothing,
@@ -224,8 +224,8 @@ impl Attribute {
 }
 
 impl CatalogRows {
-    /// Returns whether the publication lists every table that it has published since its own row was
-    /// written, as far back as the slot reaches.
+    /// Returns whether the publication's current table list includes every table that it has published. This covers the
+    /// WAL that the slot retains, since the last change to the `pg_publication` row.
     pub(super) fn has_fixed_members(&self) -> bool {
         let publication = &self.publication;
         let is_plain_table = |oid| self.classes.get(oid).is_some_and(|it| it.kind == 'r');

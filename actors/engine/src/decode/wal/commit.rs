@@ -35,8 +35,8 @@ pub fn commit_time(at: Lsn, page_bytes: u64, bytes: &[u8]) -> Option<PgTime> {
     Some(PgTime(i64::from_le_bytes(*time)))
 }
 
-/// Returns the LSN of the record before the one that follows `end`. `end` is the end of a record, and `bytes` is the WAL from
-/// there on.
+/// Returns the start LSN of the record that ends at `end`, by reading the back link (`xl_prev`) of the next record.
+/// `bytes` is the WAL starting at `end`.
 #[must_use]
 pub fn previous_record(end: Lsn, layout: WalLayout, bytes: &[u8]) -> Option<Lsn> {
     let header = if end.0.is_multiple_of(layout.segment_bytes) {

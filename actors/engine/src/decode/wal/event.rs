@@ -94,8 +94,8 @@ const fn is_irrelevant(manager: u8, info: u8) -> bool {
             | (RM_XACT, 0x1 | 0x5 | 0x9 | 0xD)
             // Locks, and invalidations without a transaction.
             | (RM_STANDBY, 0x0 | 0x2)
-            // Both managers have all eight operations assigned. Those not decoded here prune,
-            // freeze, lock or update in place.
+            // Both heap resource managers use all eight operation codes, so none is unknown. The operations that are
+            // not decoded prune, freeze, lock or update in place.
             | (RM_HEAP2 | RM_HEAP, _)
             // The built-in managers without a decoder (`rmgrlist.h`).
             | (2..=7 | 11..=20, _)

@@ -23,15 +23,15 @@ use crate::{
     lsn::Lsn,
 };
 
-/// Maximum number of past definitions. One more discards them all.
+/// Maximum number of past definitions. At this limit, all of them are discarded.
 const DEFINITIONS_MAX: usize = 10_000;
 
 /// A request for pgoutput's messages about one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Probe {
-    /// The commit record of the row's transaction.
+    /// The LSN range of the commit record of the row's transaction.
     pub commit: Range<Lsn>,
-    /// No other published row of the transaction starts in this range.
+    /// The LSN range that identifies the row. No other published row of the transaction starts in this range.
     pub row: Range<Lsn>,
     pub(super) file: FileNode,
 }
@@ -46,7 +46,8 @@ struct Definition {
 
 #[derive(Debug)]
 pub(super) struct Past {
-    /// `None` if the publication rules out probes.
+    /// The current catalog rows. `None` if probes prove nothing for this publication, for example because it has a row
+    /// filter or a column list.
     facts: Option<CatalogRows>,
     /// Whether only a change to the publication can make a table published.
     has_fixed_members: bool,
@@ -57,9 +58,11 @@ pub(super) struct Past {
     changed_at: Lsn,
     /// The commit of the last schema change of any kind.
     pub(super) last_change: Lsn,
-    /// Whether the transaction being sent is the one at `changed_at`.
+    /// Whether the transaction being sent is the one that commits at `changed_at`. No past definition applies to its
+    /// rows.
     is_suspended: bool,
-    /// In the transaction being sent, pgoutput sends none of this file's rows that end by this LSN.
+    /// A file and an LSN. In the transaction being sent, the file's rows up to that LSN are skipped, because pgoutput
+    /// does not send them.
     unsent: Option<(FileNode, Lsn)>,
 }
 
@@ -104,7 +107,8 @@ impl Past {
         }
     }
 
-    /// Starts a transaction. It sees its own schema changes before their commit.
+    /// Starts sending the transaction that commits at `commit`. Past definitions are suspended if it changed the
+    /// schema, because a transaction sees its own schema changes before it commits.
     pub(super) fn begin(&mut self, commit: Lsn) {
         self.is_suspended = commit == self.changed_at;
         self.unsent = None;
@@ -126,7 +130,8 @@ impl Past {
             .is_some_and(|(skipped, until)| skipped == file && lsn <= until)
     }
 
-    /// Returns whether a file that the catalog lacks cannot be that of a published table.
+    /// Returns whether the catalog knows the file of every table that was published at `lsn`. If so, rows in an unknown
+    /// file are not published.
     pub(super) fn excludes_unknown_files(&mut self, lsn: Lsn, ended: &TransactionEnds) -> bool {
         self.files_known.holds(lsn, ended)
     }
@@ -144,7 +149,8 @@ impl Past {
         first > self.changed_at && self.facts.as_ref().is_some_and(is_valid)
     }
 
-    /// Adds the definition that a probe's Relation and row messages prove, if they prove one.
+    /// Derives a table definition from a probe's Relation and row messages, and stores it. Returns `None` if the
+    /// messages do not determine the definition.
     pub(super) fn learn(
         &mut self,
         probe: &Probe,
@@ -239,9 +245,9 @@ fn table(
 
 /// Returns the index in `attributes` of each described column, if only one assignment is possible.
 ///
-/// A Relation message omits dropped and generated columns. The described columns are therefore a
-/// subsequence of the *candidates*, which are the attributes that may have been sent. They are the
-/// first candidates if there are no others, or if the last column is an unchanged attribute at the
+/// A Relation message omits dropped and generated columns. The described columns are therefore a subsequence of the
+/// *candidates*, which are the attributes that may have been sent. The described columns are known to be the leading
+/// candidates in two cases: there are no further candidates, or the last column matches an unchanged candidate at the
 /// same index.
 fn align(
     attributes: &[Attribute],

@@ -38,7 +38,7 @@ const DEFERRED_MAX: usize = 4_096;
 /// The number of transactions after which the catalog is reloaded even if it has not changed.
 const SNAPSHOT_AGE_MAX: u32 = 1 << 29;
 
-/// No transaction with more spilled bytes is probed, because a probe decodes the whole transaction.
+/// A transaction that has spilled more bytes than this is not probed, because a probe decodes the whole transaction.
 const PROBED_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Clone, Copy, Debug)]
@@ -220,8 +220,8 @@ impl WalReader {
         }
     }
 
-    /// Takes the Relation and row messages of a [`Step::Probe`], or `None` if it could not be made.
-    /// A row message may be truncated after its relation ID.
+    /// Completes a [`Step::Probe`]. `messages` are pgoutput's Relation and row messages, or `None` if the probe could
+    /// not run. A row message may be truncated after its relation ID.
     ///
     /// # Errors
     ///
@@ -307,9 +307,8 @@ impl WalReader {
         self.decoding.undecided.retain(|it| *it != xid);
     }
 
-    /// Returns a counter that increases wherever pgoutput itself may be wrong, so that a comparison
-    /// with it proves nothing. That applies across a schema change and to the old row of a
-    /// partition with a default.
+    /// Returns a counter that increases at each schema change and at each old row of a partition with a default.
+    /// pgoutput itself may be wrong there, so comparing with its output proves nothing.
     #[must_use]
     pub const fn incomparable_count(&self) -> u64 {
         self.decoding.schema_change_count + self.decoding.output.partition_default_count

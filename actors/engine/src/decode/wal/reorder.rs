@@ -21,8 +21,8 @@ use crate::lsn::Lsn;
 /// few hundred bytes.
 const OPEN_MAX: usize = 250_000;
 
-/// Maximum ties recorded per transaction. At this limit, assume that one of the ties is with its
-/// own subtransaction.
+/// Maximum length of `Transaction::ties`. At this limit, the transaction is assumed to have a tie with one of its own
+/// subtransactions.
 const TIES_MAX: usize = 256;
 
 /// The maximum number and total size of the buffers kept for reuse.

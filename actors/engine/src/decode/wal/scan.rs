@@ -48,8 +48,10 @@ impl CommitScan {
         self.count
     }
 
-    /// Returns the number of commits after the last bytes were fed. A scan that starts inside a
-    /// record takes arbitrary bytes for a record's length, and can skip every commit in the range.
+    /// Returns the final number of commits, once all bytes have been fed.
+    ///
+    /// Returns `None` if the WAL could not be parsed, or if the scan is still inside its first record. The scan may
+    /// then have started in the middle of a record, misread a length and skipped every commit.
     #[must_use]
     pub fn total(&self) -> Option<u64> {
         self.count.filter(|_| !self.records.is_in_first_record())

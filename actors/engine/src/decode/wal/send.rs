@@ -74,7 +74,8 @@ pub(super) struct Senders<'a> {
     facts: &'a CatalogRows,
     /// Each type's sender, with the transactions that wrote the type or any of its component types.
     cache: BTreeMap<u32, (Sender, Vec<u32>)>,
-    /// Selects enum labels by their writers. A value with another label cannot be converted.
+    /// Decides whether an enum label may be used, given the transactions that wrote its catalog row. A value with a
+    /// rejected label cannot be converted.
     has_label: &'a dyn Fn(&[u32]) -> bool,
     depth: usize,
 }
@@ -197,7 +198,7 @@ impl Column {
         }
     }
 
-    /// Leaves the rows that predate this column to the server.
+    /// Marks the column's value in older rows as unknown, so that rows that predate the column fall back to the slot.
     pub(super) fn forget_missing(&mut self) {
         self.missing = Missing::Unknown;
     }

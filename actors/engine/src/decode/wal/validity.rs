@@ -74,8 +74,8 @@ impl TransactionEnds {
 pub(super) struct Validity {
     /// The definition is always valid after this LSN.
     from: Lsn,
-    /// The definition is also valid after all these transactions have ended. `None` if the writers
-    /// prove nothing.
+    /// The definition is also valid after all these transactions have ended. `None` if only `from` applies, for example
+    /// because a relevant catalog row may have been deleted.
     writers: Option<Vec<u32>>,
 }
 

@@ -12,8 +12,8 @@ use crate::{
     dump::{DumpId, cut},
 };
 
-/// Lost connections extend a range's back-off only this often, to 32 s. A sink disconnects after each
-/// failed write of a large row, and must not wait for minutes once its target is back.
+/// Disconnects increase a range's back-off at most this many times, up to 32 s. A sink disconnects after each failed
+/// write of a large row, and must not wait for minutes once its target is back.
 const PAUSES_MAX: u32 = 5;
 
 /// A table fails after this many read errors of one range. With back-off, that is about 15 minutes
