@@ -35,7 +35,7 @@ pub const KINDS: &[&Kind] = &[
     &crate::webhook::KIND,
 ];
 
-/// A shorter key would let a reader of the target find it by trial.
+/// A reader of the target could find a shorter mask key by brute force.
 const MASK_KEY_BYTES_MIN: usize = 16;
 
 /// Maximum characters of an unknown option name that an error repeats.

@@ -39,7 +39,7 @@ impl<'a> ChangeParser<'a> {
         let has_same_shape = known.is_some_and(|(it, last)| it.read_values(bytes, last).is_some());
         if !has_same_shape {
             let change = Change::parse(bytes)?;
-            // Recording a shape is wasted while tables or operations alternate.
+            // Record a shape only if the table and operation repeat, because it would otherwise go unused.
             let is_similar = |last: &Change<'_>| {
                 (last.operation, last.table) == (change.operation, change.table)
             };
@@ -74,7 +74,7 @@ fn split_before(bytes: &[u8], numbers: [u64; 2]) -> Option<(&[u8], &[u8])> {
     }
 }
 
-/// Reads the end of a column, which must have nothing but the value.
+/// Parses the value field that ends an encoded column. Empty `bytes` mean NULL. Returns `None` for anything else.
 #[expect(
     clippy::inline_always,
     reason = "it runs for every value, and is otherwise not inlined"
@@ -169,7 +169,7 @@ mod tests {
         }
     }
 
-    /// Mostly changes of one shape. The others have one difference, or are damaged.
+    /// Generates encoded changes. Most have the same shape; the others differ from it in one detail or are corrupted.
     fn encoded() -> impl Strategy<Value = Vec<u8>> {
         let value = proptest::option::of(prop_oneof![
             vec(any::<u8>(), 0..200).prop_map(|it| field::Value::Binary(it.into())),

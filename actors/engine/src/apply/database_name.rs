@@ -2,8 +2,8 @@
 
 use super::ddl::{Kind, Token, Tokens};
 
-/// Rewrites each `database.schema.name` as `schema.name`. A column of a table in a schema with the
-/// database's name looks the same, so use this only after the replica has rejected `sql`.
+/// Rewrites each `database.schema.name` as `schema.name`. Use it only after the replica has rejected
+/// `sql`, because `schema.table.column` also matches if the schema is named like the database.
 #[must_use]
 pub fn without_database(sql: &str, database: &str) -> String {
     let is_database = |token: &Token<'_>| match token.text.strip_prefix('"') {

@@ -309,7 +309,7 @@ pub(super) fn split(message: &str) -> Vec<&str> {
             }
             word if token.kind == Kind::Word => {
                 let is = |name: &str| word.eq_ignore_ascii_case(name);
-                // Both keywords can also be the names of columns.
+                // `ATOMIC` and `END` can also be column names, so check the preceding token.
                 if is("atomic") && before.eq_ignore_ascii_case("begin") {
                     is_in_body = true;
                 } else if is("end") && (before == ";" || before.eq_ignore_ascii_case("atomic")) {

@@ -45,11 +45,11 @@ pub struct Effects {
     pub began: Option<i64>,
     /// The objects that the statement touched.
     pub objects: Vec<Object>,
-    /// The statement's unqualified names that several schemas of the search path have, as a JSON array.
+    /// The unqualified names in the statement that exist in several schemas of the search path, as a JSON array.
     pub shadowing: Option<String>,
     /// The objects that the statement's definitions depend on, as rows of `pg_identify_object_as_address`.
     pub uses: Option<serde_json::Value>,
-    /// Whether the statement has created a table that the patterns of every source leave out.
+    /// Whether the statement created a table that no source's table patterns select.
     pub is_unselected: bool,
     /// Statements to run first, for example to free a constraint name that only the replica uses.
     pub preparations: Option<String>,
@@ -76,9 +76,9 @@ pub struct Effects {
     pub former_owners: Vec<String>,
     /// The current owners of the objects that may have belonged to `former_owners`.
     pub owners: Vec<OwnedObject>,
-    /// Roles that may have owned these objects in between, and so lost their grants on them.
+    /// Roles that may have temporarily owned the objects in `owners`, and so lost their grants on them.
     pub former_grantees: Vec<String>,
-    /// Set in a row without a statement that concerns only one publication.
+    /// Set if this row holds no statement, but reports DDL that one publication's stream has missed.
     pub missed: Option<MissedDdl>,
 }
 
@@ -299,8 +299,8 @@ impl Effects {
 
     /// Removes the objects that this statement has created from `dropped`, which lists what the source has dropped.
     ///
-    /// The application's `sql_drop` trigger can create a dropped object again. That is recorded before the statement that has
-    /// dropped the object, which must then not drop it on the replica.
+    /// An application's `sql_drop` trigger can recreate a dropped object. The trigger's `CREATE` is recorded before the
+    /// `DROP` that fired it, so replaying the `DROP` must not remove the recreated object.
     pub fn forget_created(&self, tag: &str, dropped: &mut Vec<Vec<String>>) {
         if tag.starts_with("CREATE ") {
             for Object { schema, name, .. } in &self.objects {
@@ -327,7 +327,7 @@ impl Effects {
             if found.is_empty() && !is_whole {
                 continue;
             }
-            // Each server quotes its own keywords.
+            // Compare without quotes, because PostgreSQL versions differ in which keywords they quote.
             let found = Vec::from_iter(found.iter().map(|it| unquoted(it)));
             let missing = object
                 .facts

@@ -1,4 +1,4 @@
-//! What changes when a database is copied into one with the encoding UTF8. Text keeps its characters, but not its bytes.
+//! Describes the effects of copying a database into a UTF8 database: text keeps its characters, but its bytes change.
 
 use super::upgrade::listed;
 

@@ -26,9 +26,8 @@ pub enum Fallback {
     /// Empty the statement's tables and copy them again, because a foreign key refers to rows that
     /// the replica lacks.
     EmptyTouchedTables,
-    /// Empty the partitions whose rows are rejected, and copy them again. The source may have
-    /// truncated them, and reports that only seconds later. Repeated as long as the error names a
-    /// new partition.
+    /// Empty the partitions whose rows are rejected, and copy them again. The source may have truncated
+    /// them, which it reports only seconds later. Repeated while each error names a new partition.
     EmptyPartitions,
     /// Give the author's stand-in the objects, memberships and privileges that the author now has on the source.
     AskSourceForRights,
@@ -70,7 +69,8 @@ pub struct FallbackContext<'a> {
     pub has_newer_extension: bool,
     /// Whether the source recorded the names of the dropped objects.
     pub names_drops: bool,
-    /// The result of [`only_sets_role`](super::role_clause::only_sets_role).
+    /// Whether the statement gives a routine a `SET role` clause and evaluates no code. See
+    /// [`only_sets_role`](super::role_clause::only_sets_role).
     pub only_sets_role: bool,
     /// Whether the statement affects only objects that this replica does not need.
     pub is_unneeded: bool,
@@ -78,7 +78,7 @@ pub struct FallbackContext<'a> {
     pub sets_schema_owner: bool,
     /// Whether a name in the statement may start with the source's database.
     pub names_database: bool,
-    /// The result of [`needs_type_owner`].
+    /// Whether the statement proves that its author had the type owner's rights. See [`needs_type_owner`].
     pub needs_type_owner: bool,
 }
 
@@ -126,7 +126,7 @@ impl FallbackContext<'_> {
     /// conflict.
     #[must_use]
     pub fn fallback(&self, sqlstate: &str, tried: &[Fallback]) -> Option<Fallback> {
-        // The initial copy installs the default version of the replica's server.
+        // The initial copy installs the replica server's default extension version, which can be newer.
         if self.has_newer_extension && sqlstate == INVALID_PARAMETER_VALUE {
             return Some(Fallback::Skip).filter(|it| !tried.contains(it));
         }

@@ -1,4 +1,4 @@
-//! Interprets the fences of an upgrade's two databases.
+//! Interprets the write fences (read-only settings) of an upgrade's two databases.
 
 use super::upgrade::listed;
 
@@ -13,7 +13,8 @@ pub struct FenceState {
     pub bypasses: Vec<String>,
 }
 
-/// Only the source has the slot and accepts writes, because a switchover lifts the fence after it has decided.
+/// Returns whether a database is the source. Only the source both has the slot and accepts writes,
+/// because a switchover lifts the write fence only after it has decided which database is the source.
 #[must_use]
 pub const fn is_source(has_slot: bool, is_read_only: bool) -> bool {
     has_slot && !is_read_only

@@ -25,7 +25,8 @@ impl ReplicaOrigin {
         published.filter(|_| self == Self::FormerSource)
     }
 
-    /// Returns the first of the columns that a recopy omits, if their values must be kept.
+    /// Returns the first of the `omitted` columns if the replica is a former source, where a recopy
+    /// would lose their values.
     #[must_use]
     pub fn lost_by_recopy(self, omitted: &[String]) -> Option<&String> {
         omitted.first().filter(|_| self == Self::FormerSource)

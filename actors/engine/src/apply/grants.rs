@@ -37,7 +37,7 @@ enum Part {
 fn without_grant_elements(statement: &str) -> String {
     let (mut kept, mut part, mut before) = (String::new(), Part::Definition, "");
     for token in Tokens(statement) {
-        // A reserved word is a plain name in these places.
+        // After `.` or `AS`, a reserved word is an ordinary identifier.
         let is_name = before == "." || before.eq_ignore_ascii_case("as");
         let is = |keyword: &str| !is_name && token.text.eq_ignore_ascii_case(keyword);
         part = match part {

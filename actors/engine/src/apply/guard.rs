@@ -70,7 +70,7 @@ impl Exposure {
 pub struct Guard {
     /// OID of the role that runs the statements.
     pub owner: u32,
-    /// OID of the table. Its code must not write to another one.
+    /// OID of the guarded table. The owner's code must not write to any other table.
     pub table: u32,
     /// The quoted relation name in the statements: the table, or a view of it if the owner lacks a
     /// privilege on the table.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// A refresh replaces the view's data file, unless it is concurrent.
+/// A materialized view's data file and whether it is populated. A non-concurrent refresh replaces the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ViewFile {
     pub file: u32,
@@ -21,7 +21,8 @@ pub struct LateRefreshes {
 }
 
 impl LateRefreshes {
-    /// `before` and `now` describe the source. `before` precedes the switchover's own refreshes.
+    /// Compares the source's views `before` the switchover's own refreshes and `now`, and classifies
+    /// those that changed.
     #[must_use]
     pub fn find(before: &ViewFiles, now: &ViewFiles, replica: &ViewFiles) -> Self {
         let mut late = Self::default();
@@ -53,7 +54,7 @@ mod tests {
         };
         for (before, now, is_copy_populated, counts) in [
             (Some((1, true)), (1, true), true, (0, 0)),
-            // The user has accepted that its refresh failed.
+            // The user has accepted that the switchover failed to refresh the replica's copy.
             (Some((1, true)), (1, true), false, (0, 0)),
             (Some((1, true)), (2, true), false, (0, 0)),
             (Some((1, true)), (2, true), true, (0, 1)),

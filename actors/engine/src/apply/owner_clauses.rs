@@ -14,14 +14,14 @@ struct Clause {
     names_schema: bool,
 }
 
-/// A token other than whitespace, with its place in the statement. A quoted name is one token.
+/// Returns the kind and byte range of each token other than whitespace. A quoted name is one token.
 fn tokens(statement: &str) -> Vec<(Kind, Range<usize>)> {
     let (mut found, mut end) = (Vec::<(Kind, Range<usize>)>::new(), 0);
     for Token { kind, text } in Tokens(statement) {
         let start = end;
         end += text.len();
         match found.last_mut() {
-            // A doubled quote.
+            // A doubled quote splits a quoted name into adjacent tokens, so merge them.
             Some((Kind::Quoted, last)) if last.end == start && text.starts_with('"') => {
                 last.end = end;
             }
@@ -68,7 +68,7 @@ fn clauses(statement: &str) -> Vec<Clause> {
     found.collect()
 }
 
-/// Returns the roles that the statements in `sql` make owners, except for `CURRENT_USER` and its like.
+/// Returns the roles that the statements in `sql` name as new owners, except for keywords such as `CURRENT_USER`.
 #[must_use]
 pub fn named_owners(sql: &str) -> Vec<String> {
     let clauses = split(sql).into_iter().flat_map(clauses);

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::tables::coverage::quote_ident;
 
-/// A statement as such a replica runs it.
+/// A DDL statement, rewritten for a replica that has only the captured tables.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Adapted {
     pub sql: String,
@@ -22,7 +22,7 @@ pub struct Adapted {
 }
 
 impl Adapted {
-    /// `schemas` are created first if the replica lacks them.
+    /// Adapts `sql` to the replica. The `schemas` are created first if the replica lacks them.
     #[must_use]
     pub fn of(
         sql: &str,
@@ -48,7 +48,7 @@ impl Adapted {
         // A `REVOKE` evaluates no code, and would only warn if its role did not own the object.
         let needs_stand_in = has_stand_in && is_kept && tag != "REVOKE";
         let author = context.role.clone().unwrap_or_default();
-        // A statement without an author is one of our event triggers.
+        // A statement without an author comes from one of pgcapture's event triggers.
         if needs_stand_in && !author.is_empty() {
             return Self {
                 setup: Some(Setup::of(&author, &sql, effects, schemas)),
@@ -65,8 +65,8 @@ impl Adapted {
     }
 }
 
-/// Returns whether a replica can omit a statement that has failed for a missing object. That is so if the
-/// statement only affects triggers, rules or policies, or if only its own target can be the missing object.
+/// Returns whether a replica can skip a statement that failed on a missing object. It can if the
+/// statement affects only triggers, rules or policies, or refers to no object but the one it alters.
 #[must_use]
 pub fn is_dispensable(tag: &str, sql: &str) -> bool {
     let tokens = upper_tokens(sql);
@@ -103,7 +103,7 @@ fn sets_public_owner(sql: &str) -> bool {
     matches!(tokens.as_slice(), ["ALTER", "SCHEMA", name, "OWNER", ..] if is_public(name))
 }
 
-/// Returns whether a replica can do without a statement if it has none of the statement's objects.
+/// Returns whether a replica may skip a statement when none of the statement's objects exist on the replica.
 #[must_use]
 pub fn may_omit(tag: &str, effects: &Effects) -> bool {
     let may_be_captured = matches!(tag, "CREATE TABLE" | "CREATE SCHEMA") && !effects.is_unselected;

@@ -22,8 +22,10 @@ pub enum Route {
     Unconfirmed,
     /// The same database as before, or the source.
     Unchanged,
-    /// The same database as before, at the node's address for the other database. PgBouncer may have read its edited file
-    /// early. Or that address, such as a loopback address, means the source's server to PgBouncer.
+    /// The pool's target is unchanged, but is the node's address for the new source.
+    ///
+    /// Either PgBouncer read its edited file early, or PgBouncer reaches the old source at that address
+    /// (a loopback address, for example).
     Premature,
     /// Neither database of the upgrade.
     Elsewhere,
@@ -111,7 +113,7 @@ impl Redirect {
         }
     }
 
-    /// Ignores the address of a gateway that leads to both servers.
+    /// Returns whether two locations share an address, ignoring that of a gateway which leads to both servers.
     fn is_same_server(&self, one: &Location, other: &Location) -> bool {
         let is_gateway =
             |it: &String| self.source.addresses.contains(it) && self.replica.addresses.contains(it);

@@ -1,8 +1,8 @@
 //! Orders the refreshes of materialized views whose dependencies become known only by refreshing them.
 //!
-//! The views are refreshed in rounds. A view stays for the next round if it has read a view that is not finished, or has
-//! failed, which outdated inputs can cause. After a round in which no view has finished, the failed views count as
-//! finished. If there are none, the rounds end. So there are at most as many rounds as views.
+//! The views are refreshed in rounds. A view is refreshed again in the next round if it read an unfinished view, or if
+//! it failed, because outdated inputs can cause a failure. After a round in which no view finished, the failed views
+//! count as finished. If none failed either, the rounds end. There are therefore at most as many rounds as views.
 
 use std::collections::{BTreeMap, VecDeque};
 

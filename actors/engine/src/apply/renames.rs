@@ -35,7 +35,8 @@ pub struct Rename {
     committed_at: Option<PgTime>,
     pub sql: String,
     pub undo_sql: String,
-    /// Both statements run in this context, so neither has more privileges than the rename had.
+    /// The session state in which `sql` and `undo_sql` run, so that neither has more privileges than the
+    /// original rename.
     pub context: Context,
     /// The rights of the stand-in that ran the rename, if one did.
     pub setup: Option<Setup>,

@@ -22,7 +22,7 @@ pub fn only_sets_role(statement: &str) -> bool {
         matches!(pair, ["SET", name]
             if ["ROLE", "SESSION", "SESSION_AUTHORIZATION"].contains(&name.trim_matches('"')))
     });
-    // The current value would be the applier's.
+    // `FROM CURRENT` would store the applier's value of the setting.
     let reads_session = texts.windows(2).any(|pair| pair == ["FROM", "CURRENT"]);
     let (mut depth, mut is_in_body) = (0_u32, false);
     for (token, text) in tokens.iter().zip(&texts) {

@@ -158,15 +158,15 @@ impl Difference {
         [REFERENCED_INDEX, INTERNAL_TRIGGERS].contains(&self.key.aspect.as_str())
     }
 
-    /// Returns whether a switchover continues with a warning. In a partial upgrade, `plan` has reported that
-    /// security labels are not copied.
+    /// Returns whether this difference only causes a warning at a switchover. Security labels may differ
+    /// in a partial upgrade, because `plan` has already reported that they are not copied.
     #[must_use]
     pub fn is_accepted(&self, is_partial: bool) -> bool {
         self.is_minor() || is_partial && self.key.aspect.starts_with("security label")
     }
 
-    /// Returns whether this difference after the initial copy would stop the cutover, which first corrects the order
-    /// of foreign keys.
+    /// Returns whether this difference, found after the initial copy, would stop the cutover. The order
+    /// of foreign keys would not, because the cutover corrects it first.
     #[must_use]
     pub fn would_stop_cutover(&self, is_partial: bool) -> bool {
         !self.is_accepted(is_partial) && self.key.aspect != KEY_ORDER

@@ -55,11 +55,11 @@ pub struct Schedule {
     due_at: Duration,
     /// A statement that was recorded with this version of the source's roles needs no comparison.
     roles_version: Option<i64>,
-    /// The version of the statement that has made a comparison due.
+    /// The `roles_version` recorded with the statement that made a comparison due.
     statement_version: Option<i64>,
     /// DDL since the last comparison may have changed the privileges that a table's code needs.
     may_lack_privileges: bool,
-    /// Until its first commit, a session may be repeating an error that a missing privilege has caused.
+    /// Whether the session has committed. Before that, it may be retrying after an error caused by a missing privilege.
     has_committed: bool,
 }
 
@@ -111,7 +111,7 @@ impl Schedule {
             Comparison::NotNeeded => (None, COMPARISON_INTERVAL),
             Comparison::SourceUnreachable => (None, RETRY_DELAY),
         };
-        // A lagging replica cannot get closer to the statement's version by comparing again.
+        // Treat the statement's version as compared: on a lagging replica, comparing again would not get closer to it.
         let version = self.statement_version.take().or(compared_version);
         self.roles_version = version.or(self.roles_version);
         self.may_lack_privileges = false;

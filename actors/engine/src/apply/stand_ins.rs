@@ -33,7 +33,7 @@ const PLAIN_NAME_BYTES_MAX: usize = 50;
 /// Returns the name of the stand-in for a role of the source.
 #[must_use]
 pub fn stand_in(role: &str) -> String {
-    // The length of another name depends on the database's encoding.
+    // Hash a name that is too long or not ASCII. The byte length of the latter depends on the database's encoding.
     if role.is_ascii() && role.len() <= PLAIN_NAME_BYTES_MAX {
         return format!("pgcapture_as_{role}");
     }
@@ -71,7 +71,7 @@ pub struct Setup {
     pub used_schemas: Vec<String>,
     /// The schemas to create if they are missing, with their owners.
     pub new_schemas: BTreeMap<String, String>,
-    /// These are kept until a comparison with the source removes them.
+    /// The privileges to grant. The stand-ins keep them until a comparison with the source revokes them.
     pub privileges: Vec<Privilege>,
 }
 
@@ -100,8 +100,8 @@ impl Setup {
         }
     }
 
-    /// Lets the new owners create objects wherever the author may. Only a superuser can give an object to a role
-    /// that may not.
+    /// Gives the new owners the author's schema privileges. Only a superuser can transfer an object to a
+    /// role that lacks `CREATE` on its schema.
     pub fn admit_new_owners(&mut self) {
         let of_author = self.privileges.iter().filter(|it| it.kind == "SCHEMA");
         let of_owners = of_author.flat_map(|it| {
@@ -141,7 +141,7 @@ pub fn reassignment(notice: &Effects) -> Effects {
     }
 }
 
-/// Returns the objects of `misplaced` that get the stand-in of their owner on the source.
+/// Returns the objects in `misplaced` that must be transferred to the stand-in of their owner on the source.
 ///
 /// `misplaced` are the objects of [`REPLAY_ROLE`], and of stand-ins whose role the source no longer has. That role may
 /// have been renamed, or the replica may still have to replay its statements. Its objects therefore move only to
@@ -184,7 +184,7 @@ pub fn new_objects(
 /// A replicated object, a schema or the database, as the replica has it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Securable {
-    /// The same as in [`Privilege`].
+    /// The object type as written in `GRANT`, as in [`Privilege`].
     pub kind: String,
     pub identity: String,
     /// The object's name as written in SQL.
@@ -192,7 +192,7 @@ pub struct Securable {
     pub owner: String,
     /// The privileges that a stand-in can get on the object.
     pub privileges: Vec<String>,
-    /// Those that stand-ins other than the owner have, each as a role and a privilege.
+    /// The privileges currently held by stand-ins other than the owner, as `(role, privilege)`.
     pub grants: Vec<(String, String)>,
 }
 
@@ -293,8 +293,8 @@ pub fn privilege_changes(
     statements
 }
 
-/// Returns the tables that a statement proves to be replicated, if the replica has them. A new table or a view could
-/// instead have the name of one of the replica's own tables.
+/// Returns the statement's tables that are certainly replicated if the replica has them. New tables and
+/// views are excluded, because one of the replica's own tables could have the same name.
 #[must_use]
 pub fn altered_tables(tag: &str, effects: &Effects) -> Vec<TableName> {
     let is_new = matches!(tag, "CREATE TABLE" | "CREATE SCHEMA");

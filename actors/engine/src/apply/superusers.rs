@@ -64,7 +64,7 @@ pub struct Copied {
 pub struct Promotions {
     /// Names the roles that prevent the copy.
     pub error: Option<String>,
-    /// Names the other roles.
+    /// Names the promoted roles that do not prevent the copy.
     pub warning: Option<String>,
 }
 
@@ -95,7 +95,8 @@ pub fn promotions(
     }
 }
 
-/// Describes those of the replica's `superusers` that would get objects although they are ordinary roles of the source.
+/// Describes the replica's `superusers` that are not in `on_source`, the source's superusers. Returns
+/// `None` if there are none.
 #[must_use]
 pub fn promoted_owners(superusers: &[Superuser], on_source: &[String]) -> Option<String> {
     let promoted = superusers.iter().filter(|it| !on_source.contains(&it.name));

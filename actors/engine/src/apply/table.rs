@@ -49,7 +49,7 @@ pub struct Column {
     pub type_name: String,
     /// Whether the type accepts only text format.
     pub is_text_only: bool,
-    /// The result of [`has_varying_bytes`].
+    /// Whether a stored value's bytes can differ from those of the same value in the stream. See [`has_varying_bytes`].
     pub has_varying_bytes: bool,
     /// The OID rewriting that values need before they are sent.
     pub form: Form,

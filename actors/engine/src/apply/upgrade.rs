@@ -79,7 +79,7 @@ pub enum Topic {
     ReadOnly,
     /// Privileges that a switchover needs and the role lacks.
     MissingPrivileges,
-    /// Explains that a setting makes the login act as another role, if it does.
+    /// A message, present only if a setting makes the login act as another role.
     AssumedRole,
     /// Published tables whose replica identity has a generated column.
     GeneratedIdentities,
@@ -125,7 +125,8 @@ impl Inventory {
         self.0.get(&(topic, name.to_owned())).map(String::as_str)
     }
 
-    /// Returns the names in `ours` that `other` does not have in `theirs` with the same value.
+    /// Returns the names under this inventory's topic `ours` that are missing or different under
+    /// `other`'s topic `theirs`.
     fn lacking(&self, ours: Topic, other: &Self, theirs: Topic) -> Vec<String> {
         let lacking = self
             .of(ours)
@@ -133,7 +134,8 @@ impl Inventory {
         lacking.map(|(name, _)| name.to_owned()).collect()
     }
 
-    /// Describes the values in `ours` for which `other` has another one in `theirs`.
+    /// Describes the items under this inventory's topic `ours` that have a different value under
+    /// `other`'s topic `theirs`.
     fn changing(&self, ours: Topic, other: &Self, theirs: Topic) -> Vec<String> {
         let changing = self.of(ours).filter_map(|(name, value)| {
             let then = other.get(theirs, name).filter(|then| *then != value)?;

@@ -49,7 +49,7 @@ impl DumpMarks {
                 }
                 let end = end_mark(dump.id, table, &heaps);
                 let marks = due.entry(table).or_default();
-                // A complete dump supersedes earlier ones, unless this session delivered them.
+                // A complete dump supersedes the end marks of earlier dumps, unless this session sent their begin mark.
                 if end.complete {
                     marks.retain(|(id, _)| self.begun.contains(&(*id, table.clone())));
                 }
@@ -73,7 +73,7 @@ impl DumpMarks {
     }
 }
 
-/// Returns the published tables whose heaps are all done.
+/// Returns the tables whose physical tables (such as partitions) are all dumped without failure, by published name.
 fn done_tables(dump: &Dump) -> BTreeMap<&TableName, Vec<&DumpTable>> {
     let mut tables: BTreeMap<_, Vec<&DumpTable>> = BTreeMap::new();
     for table in &dump.tables {
@@ -99,7 +99,7 @@ fn end_mark(dump: DumpId, table: &TableName, heaps: &[&DumpTable]) -> DumpMark {
     let mut heaps = heaps.iter().copied();
     let partitions = heaps.clone();
     let partitions = partitions.filter(|it| is_partition(it) && has_all_pages(it));
-    // The shares of a table on several logical replicas have the same name.
+    // Deduplicate: a table that is dumped from several logical replicas has several entries with one name.
     let partitions: BTreeSet<_> = partitions.map(|it| &it.heap.name).collect();
     let partitions = partitions.into_iter().map(|name| Relation {
         schema: name.schema.clone(),

@@ -129,7 +129,7 @@ impl Ledger {
         for span in self.spans.values() {
             match span {
                 Span::Done { .. } => collector.has_done = true,
-                // No acknowledged range can begin or end inside such a batch.
+                // All entries are unacknowledged, so no acknowledged range begins or ends inside the batch.
                 Span::Open(in_flight) if in_flight.is_wholly_open() => {
                     let slots = &in_flight.body.slots;
                     for slot in slots.first().into_iter().chain(slots.last()) {

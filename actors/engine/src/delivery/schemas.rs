@@ -56,8 +56,8 @@ pub enum RowSchema {
 pub struct SchemaTracker {
     /// By schema name, then by table name, so that a lookup allocates nothing.
     tables: BTreeMap<String, BTreeMap<String, Tracked>>,
-    /// The labels that statements recorded. A table's statement does not lock its enums, so these
-    /// take precedence over the labels in a later schema.
+    /// The enum labels that statements recorded, by OID. DDL on a table does not lock its enums, so
+    /// these labels take precedence over those in a later table schema.
     enums: BTreeMap<u32, Vec<String>>,
     column_count: usize,
     former_names: FormerNames,
@@ -68,12 +68,12 @@ struct Tracked {
     sent: TableSchema,
     /// The schema that the latest statement recorded, including columns that rows do not have.
     recorded: Option<TableSchema>,
-    /// The consumer may have rejected the message that had `sent`.
+    /// Whether `sent` must be sent again, because the consumer may have rejected the message that carried it.
     must_repeat: bool,
 }
 
 impl Tracked {
-    /// The share of [`COLUMNS_MAX`]. A table without columns counts too.
+    /// Returns how much this table counts towards [`COLUMNS_MAX`]. A table without columns counts as one.
     const fn size(&self) -> usize {
         self.sent.columns.len() + 1
     }
@@ -133,7 +133,7 @@ impl SchemaTracker {
         }
         let mut changed = self.relabel(recorded.enums);
         for mut whole in recorded.schemas {
-            // Also for a table that is not wanted, because its former name may be.
+            // Do this for an unwanted table too, because its former name may be wanted.
             let mut described = whole.clone();
             let is_described = self
                 .former_names
@@ -237,8 +237,8 @@ impl SchemaTracker {
         self.tables.retain(|_, tables| !tables.is_empty());
     }
 
-    /// Call this where statements may have been missed, or the OIDs are those of another database. The names of dropped tables
-    /// stay valid.
+    /// Forgets all schemas and enum labels, but not the former table names. Call it when statements may
+    /// have been missed, or when the stream continues with another database's OIDs.
     pub fn forget_schemas(&mut self) {
         self.tables.clear();
         self.enums.clear();

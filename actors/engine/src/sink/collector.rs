@@ -64,28 +64,29 @@ use crate::{
     tables::coverage::OWN_SCHEMA,
 };
 
-/// A batch also ends after this many messages per row of its limit. Begin and Commit are messages.
+/// A batch also ends after this many messages times its row limit. Begin and Commit count as messages.
 const MESSAGES_PER_ROW: usize = 3;
 
-/// The longest wait with dump rows in the batch, whose range holds a snapshot open.
+/// The maximum flush interval of a batch with dump rows, because their range holds a snapshot open.
 const DUMP_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One row's text may exceed twice the row's size by the memory for one batch, within these bounds.
+/// Bounds on a row's allowed growth: the bytes by which its text may exceed twice its size. Within these
+/// bounds, the allowed growth is the memory for one batch.
 const GROWTH_MIN: usize = 1 << 20;
 const GROWTH_MAX: usize = 256 << 20;
 
 /// Logical messages with this prefix are pgcapture's own.
 const OWN_PREFIX: &str = "pgcapture.";
 
-/// Ends the reason of a request whose gap still halts the source.
+/// Appended to the reason of a resync request while the gap that caused it still halts the source.
 pub const UNACCEPTED_GAP: &str = "accept it on the source before a resync";
 
-/// What the sink does next, in the order of the fields.
+/// The sink's next unit of work. Its fields are handled in the order of their declaration.
 #[derive(Debug, Default)]
 pub struct Work {
-    /// Requests to store durably.
+    /// Resync requests to store durably.
     pub requests: Vec<Request>,
-    /// Tables whose name may now mean another table. A running resync must dump them again.
+    /// Table names that may now refer to a different table. A running resync must dump these tables again.
     pub moved: Vec<Moved>,
     /// Tables that have rows which the stream lacks, from the given position on. A name may be that
     /// of a partition, or of a table that the sink does not select.
@@ -106,9 +107,9 @@ pub struct Collector {
     batch_memory: usize,
     hash_key: Option<HashKey>,
     tables: Tables,
-    /// The commit time that selects the former rules. `None` at a dump row.
+    /// The commit time that determines which removed rules (former rules) still apply. `None` for a dump row.
     rules_time: Option<PgTime>,
-    /// The last change that is in the target or in some work.
+    /// The checkpoint of the last change that the target has stored or that was added to a `Work`.
     position: Option<Checkpoint>,
     transaction_id: Option<u32>,
     /// The newest dump of the subscription. Its begin marks precede its rows.
@@ -141,8 +142,8 @@ struct Scan<'a> {
     mapping: Option<Arc<Mapping>>,
 }
 
-/// Returns how much must be unacknowledged to keep a sink busy: one batch being written, and one
-/// being filled. With less, a batch could not fill and would wait for the flush interval.
+/// Returns the unacknowledged capacity that keeps a sink busy: one batch being written and one being
+/// filled. With less, a batch could not fill and would wait for the flush interval.
 #[must_use]
 pub const fn window(batching: &Batching) -> Capacity {
     Capacity {
@@ -235,7 +236,7 @@ impl Collector {
         mem::take(&mut self.rejected_ranges)
     }
 
-    /// Returns when [`Self::take`] has the batch that is being filled.
+    /// Returns the time from which [`Self::take`] returns the batch that is being filled.
     #[must_use]
     pub const fn due(&self) -> Option<Duration> {
         self.open.due
@@ -372,7 +373,7 @@ impl Collector {
                 Some(same) => (same, false),
                 None => self.mapping((change.schema, change.table), carrier)?,
             };
-            // The rename of a label may have been lost in a gap.
+            // Check the filter's enum labels, because the rename of a label may have been lost in a gap.
             if message.dump_position.is_some() && !is_same_table {
                 mapping.check_labels()?;
             }
@@ -386,7 +387,8 @@ impl Collector {
         Ok(is_barrier)
     }
 
-    /// Holds the parent of a detached partition if the statement has not recorded its schemas, which would report it.
+    /// Adds a resync request that waits for approval, for the parent of a detached partition. This is
+    /// only needed if the statement recorded no complete schemas, which would report the detach.
     fn hold_detached(
         &mut self,
         message: &Message,
@@ -408,7 +410,8 @@ impl Collector {
         Ok(())
     }
 
-    /// Applies the former rules to the changes from before their removal, and to no dump row.
+    /// Selects the removed rules (former rules) for a message. They apply only to changes committed
+    /// before their removal, and never to dump rows.
     fn choose_rules(&mut self, message: &Message, scan: &mut Scan<'_>) {
         let time = message
             .commit_time
@@ -664,7 +667,7 @@ impl Collector {
             let may_be_moved =
                 request.is_none() && (is_moved || (is_statement && difference == Difference::New));
             self.open.work.requests.extend(request);
-            // A request that waits under the former name must also hold the new request.
+            // Record every rename, so that the holds of a request under the former name carry over.
             if may_be_moved || former_name.is_some() {
                 self.open.work.moved.push(Moved {
                     name,
@@ -691,7 +694,7 @@ impl Collector {
         if rest.begin.is_some() || rest.commit.is_some() {
             self.transaction_id = rest.begin.map(|begin| begin.remote_xid);
         }
-        // Even if it is not new: a repeated resync is safer than a missed one.
+        // Handle a gap even if the message is not new: a repeated resync is safer than a missed one.
         if let Some(gap) = &rest.gap {
             self.request_after_gap(&gap.reason, at, Lsn(gap.to_lsn));
         }

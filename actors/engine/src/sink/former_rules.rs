@@ -127,7 +127,8 @@ impl FormerRules {
         &self.0
     }
 
-    /// Retains the rules which `after` removes and whose name is gone.
+    /// Retains the rules that are in `stored` but not in `after`, and whose table or column no longer
+    /// exists on the source.
     #[must_use]
     pub fn retain(stored: &Options, after: &Options, source: &SourceNames) -> Removal {
         let mut removal = Removal::default();
@@ -172,8 +173,8 @@ impl FormerRules {
     }
 }
 
-/// Returns `current` with the former rules of a table. It omits those that `is_valid` rejects, because
-/// removing a rule must get a sink past the halt that the rule has caused.
+/// Returns `current` plus the former rules for `table`. Omits a former rule that `is_valid` rejects,
+/// because removing a rule must let a sink get past a halt that the rule caused.
 pub(super) fn combine(
     current: &Rules,
     former: &[FormerRule],
@@ -183,7 +184,7 @@ pub(super) fn combine(
     let mut rules = current.clone();
     for FormerRule { rule, .. } in former.iter().filter(|it| !it.rule.is_exempt(table)) {
         let mut extended = rules.clone();
-        // Further entries would widen a current list.
+        // If the current rules list this table's `columns`, adding former entries would expose more columns.
         if !current.lists_columns_of(table) {
             extended.columns.extend_from_slice(&rule.columns);
         }

@@ -29,9 +29,9 @@ pub(super) struct Message {
     pub(super) commit_time: Option<PgTime>,
     /// Set on a dump row.
     pub(super) dump_position: Option<Lsn>,
-    /// The place of the encoded `Change` in [`Delivery::frames`].
+    /// The byte range of the encoded `Change` in [`Delivery::frames`].
     pub(super) change: Option<Range<usize>>,
-    /// The decoded message, if it has any other field.
+    /// The decoded message. `None` if it has no fields besides those stored in this struct.
     pub(super) rest: Option<Box<CaptureMessage>>,
     pub(super) size: usize,
 }
@@ -45,7 +45,7 @@ impl Message {
         self.dump_position.unwrap_or(self.ack.checkpoint.lsn)
     }
 
-    /// Returns the incarnation to which the message's OIDs belong, if it has any.
+    /// Returns the source incarnation to which the message's OIDs belong, or `None` if it has no row or schema.
     fn incarnation(&self) -> Option<u16> {
         (self.change.is_some() || !self.schemas().is_empty()).then(|| self.position().incarnation())
     }

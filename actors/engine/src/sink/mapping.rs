@@ -51,15 +51,16 @@ pub(super) enum Mapped {
     Nothing,
     One(Row),
     KeyChange([Row; 2]),
-    /// A row that may enter the row filter, and lacks unchanged values. It follows the delete of its
-    /// former key, if that has changed.
+    /// A row that may be entering the row filter, but lacks unchanged TOASTed values. The first field is
+    /// the delete of the row's former key, if the key changed.
     Incomplete(Option<Row>, Row),
     /// The row filter depends on a value that the change does not have.
     Undecided(Row),
-    /// A delete in this table without a key, on which the row filter is undecided. It could only be written with all its values.
+    /// A delete from a table without a key, for which the row filter is undecided. It is not written,
+    /// because that would reveal all its values.
     Withheld(TableName),
-    /// The row's text would not fit in memory. Its columns with such values have the type `bytea`,
-    /// and hashed ones are absent.
+    /// A row whose text would not fit in memory. The columns with oversized values get the type `bytea`,
+    /// or are absent if they are hashed.
     TooLong(Row, Growth),
 }
 
@@ -109,7 +110,7 @@ impl Mapping {
         })
     }
 
-    /// Fails if a column is hashed without a key, which only a former rule can ask for.
+    /// Fails if a column is hashed but `mask_key` is not set. Only a removed (former) rule can cause this.
     pub(super) fn check_hash_key(&self) -> Result<(), SinkError> {
         let mut masks = self.outputs.iter().flatten();
         if self.hash_key.is_none() && masks.any(|it| it.1 == Some(Mask::Hash)) {
@@ -189,7 +190,7 @@ impl Mapping {
             Operation::Update => self.update(new, old),
             Operation::Delete => match self.matches(&old) {
                 Some(false) => Mapped::Nothing,
-                // The row may never have been in the filter.
+                // The row may never have matched the filter, so write only its key.
                 None if !self.source.key.is_empty() => {
                     Mapped::One(self.row(operation, new, self.key_only(&old)))
                 }
@@ -546,7 +547,7 @@ fn masked_column(column: &Column, mask: Option<&Mask>, hash_key: Option<&HashKey
             let existing = column.existing_rows_value.as_ref();
             let mask = format!("hash {} {}", column.type_oid, column.type_modifier);
             match existing {
-                // The sink would hash another text than PostgreSQL's.
+                // The sink's text for this type may differ from PostgreSQL's, so the hash is unknown.
                 Some(_) if !column.has_portable_text() => Column {
                     hides_existing_rows_value: true,
                     ..as_text(mask, None)

@@ -33,8 +33,8 @@ pub const PROGRESS_KIND: &str = "sink-progress";
 /// More requests than this are merged into one for all tables, because a spec has 64 options.
 const REQUESTS_MAX: usize = 40;
 
-/// After this many dumps in a row that left requests, the requests wait for a command. Each dump
-/// appends its rows to the target again.
+/// After this many consecutive dumps that left requests unsatisfied, the requests wait for
+/// `sink resync`. The limit exists because each dump appends its rows to the target again.
 const DUMPS_MAX: u32 = 10;
 
 /// How many missing tables are remembered. Their fingerprints must fit into one option.
@@ -51,7 +51,8 @@ const OPENED: &str = "opened";
 const MISSING: &str = "missing";
 const MASK_KEY: &str = "mask-key";
 
-/// The position of a target that has dump rows but no change yet. Without one, the loss of these rows would go unnoticed.
+/// The position stored by a target that has dump rows but no change yet. Without a position, the loss of
+/// those rows would go unnoticed.
 pub const ONLY_DUMP_ROWS: Checkpoint = Checkpoint::new(Lsn::ZERO, 0);
 
 /// Returns the last change of a target with the position `stored`.
@@ -60,7 +61,7 @@ pub fn last_change(stored: Option<Checkpoint>) -> Option<Checkpoint> {
     stored.filter(|it| *it != ONLY_DUMP_ROWS)
 }
 
-/// A table that has this name from now on.
+/// A table that has, or may have, taken the name `name` by a rename or by replacing another table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Moved {
     pub name: TableName,
@@ -107,8 +108,8 @@ pub struct Progress {
     pub has_opened: bool,
     /// A fingerprint of the key with which the target's values were hashed.
     pub mask_key: Option<String>,
-    /// Fingerprints of the names whose requests were removed because the source had no such table,
-    /// newest first. The table may have been renamed at a position that the sink had not reached.
+    /// Fingerprints of the table names whose requests were removed because the source had no such table,
+    /// newest first. The table may have been renamed at a position that the sink had not reached yet.
     missing: Vec<String>,
 }
 
@@ -180,8 +181,8 @@ impl Progress {
         (stored < self.written).then_some("the target has lost changes that it had stored")
     }
 
-    /// Compares the key of the mask `hash` with the one that the sink used before. Returns `None` if
-    /// it is the same. Otherwise returns whether there was one, and the changes that record the key.
+    /// Compares `key`, the key of the `hash` mask, with the previous key. Returns `None` if they are
+    /// equal. Otherwise returns whether a previous key existed, and the changes that record `key`.
     #[must_use]
     pub fn new_mask_key(&self, key: &[u8]) -> Option<(bool, OptionChanges)> {
         let fingerprint =
@@ -214,7 +215,7 @@ impl Progress {
     /// request for the next dump already covers the table.
     #[must_use]
     pub fn listing(&self, table: &TableName, reason: &str) -> Option<Request> {
-        // A running verification may remove the listing of an earlier one. A hold alone does not name the new cause.
+        // Ignore a `DIFFERS` request, which a running verification may remove, and one that has only holds.
         let lasts =
             |it: &Request| (it.reason != DIFFERS || reason == DIFFERS) && !it.reason.is_empty();
         let is_listed = self
@@ -268,7 +269,8 @@ impl Progress {
         self.add(requests, nonce)
     }
 
-    /// Makes those of `requests` wait that would dump a table of `held`.
+    /// Copies the holds of `held` to each of the `requests` that would dump a held table, so that it
+    /// waits for approval.
     fn hold(&self, requests: &mut [Request], held: &[Request]) {
         let may_merge = self.requests.len() + requests.len() > REQUESTS_MAX;
         for request in requests {
@@ -279,7 +281,7 @@ impl Progress {
         }
     }
 
-    /// Returns the held requests that still hold when the sink's rules become `rules`.
+    /// Returns the held requests that must still wait for approval once the sink's rules become `rules`.
     fn held_under(&self, rules: &Rules) -> Vec<Request> {
         let has_rule = |it: &Request| it.table.as_ref().is_some_and(|it| !rules.is_exempt(it));
         let held = self.requests.values().filter(|it| it.is_held());
@@ -300,8 +302,8 @@ impl Progress {
 
     /// Returns the changes that add the `requests` for the new `rules`, and make a running resync start again.
     ///
-    /// Its dump began under other rules. At its end, the sink would empty a table whose rows the new
-    /// rules have excluded from the dump.
+    /// The running dump began under the old rules. At its end, the sink would empty a table whose rows
+    /// the new rules have excluded from the dump.
     #[must_use]
     pub fn restart_with(
         &self,
@@ -347,8 +349,8 @@ impl Progress {
         changes
     }
 
-    /// Returns the requests for tables that were renamed or replaced while a resync is pending. Its
-    /// requests and its claimed `dump` may still mean another table by that name.
+    /// Returns new requests for tables that were renamed or replaced while a resync is pending. The
+    /// existing requests and the claimed `dump` may refer to a different table by the same name.
     #[must_use]
     pub fn follow_moves(&self, moved: Vec<Moved>, dump: Option<&Dump>, after: Lsn) -> Vec<Request> {
         let is_resyncing = self.requests.values().any(|request| request.is_approved);
@@ -422,8 +424,8 @@ impl Progress {
         })
     }
 
-    /// Decides what follows the claimed dump, which is `None` if it no longer exists. Returns `None`
-    /// while it runs. `failures` counts the dumps in a row that left requests. `nonce` must be random.
+    /// Decides what to do once the claimed `dump` has ended or no longer exists (`None`). Returns `None`
+    /// while it runs. `failures` counts consecutive dumps that left requests. `nonce` must be random.
     #[must_use]
     pub fn after_dump(
         &self,
@@ -503,8 +505,8 @@ fn problem(id: DumpId, dump: Option<&Dump>) -> String {
 }
 
 impl DumpPlan {
-    /// Returns the changes that record the started dump. `None` means that none of the tables is
-    /// captured any more. That removes the requests, until the stream shows that a table was renamed.
+    /// Returns the changes that record the started `dump`. `None` means that none of the tables is captured any more:
+    /// the requests are then removed, and return if the stream shows a table's rename.
     #[must_use]
     pub fn started(self, dump: Option<DumpId>) -> OptionChanges {
         let requests = self.requests;

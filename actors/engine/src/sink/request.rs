@@ -38,13 +38,13 @@ impl Hold {
 pub struct Request {
     /// `None` for all tables of the sink.
     pub table: Option<TableName>,
-    /// Empty if the holds are the only reason.
+    /// Why the resync is needed. Empty if `holds` is the only reason.
     pub reason: String,
     /// Only a dump at or after this position satisfies the request.
     pub after: Lsn,
     /// Whether a dump may start for it. Otherwise it waits for `sink resync`.
     pub is_approved: bool,
-    /// They have no effect while the request is approved.
+    /// The reasons why only `sink resync` may approve this request. They have no effect while it is approved.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub holds: BTreeSet<Hold>,
 }
@@ -105,7 +105,7 @@ impl Request {
         Vec::from_iter(holds.chain(reason)).join("; also, ")
     }
 
-    /// Returns whether automatic requests that cover this one must wait too.
+    /// Returns whether the request is unapproved and has holds. Automatic requests for its table must then wait too.
     pub(super) fn is_held(&self) -> bool {
         !self.is_approved && !self.holds.is_empty()
     }
@@ -117,12 +117,12 @@ impl Request {
         }
     }
 
-    /// Takes the place of an older request that this one covers.
+    /// Merges an older request, which this request covers, into this request.
     pub(super) fn absorb(&mut self, older: Self) {
         self.after = self.after.max(older.after);
         // The approval of one table must not start the dump of another that is held.
         self.is_approved |= older.is_approved && (older.table == self.table || !self.is_held());
-        // An approved request needs them again if it is cancelled.
+        // An approved request keeps the holds, which apply again if its dump is cancelled.
         if older.is_held() || self.is_approved {
             self.holds.extend(&older.holds);
         }

@@ -17,17 +17,18 @@ const IDLE_RECOVERY: Duration = Duration::from_secs(2);
 /// How long a session must last before the back-off and the retry limit start again.
 const IDLE_RESET: Duration = Duration::from_secs(60);
 
-/// When a failed write returns its error instead of retrying with the same batch.
+/// Determines when a failed write returns its error instead of being retried with the same batch.
 #[derive(Clone, Copy, Debug)]
 pub enum GiveUp {
     Never,
-    /// A new batch would repeat the events that the target has already taken.
+    /// Give up unless the target has accepted some events, which a new batch would repeat.
     UnlessProgressed,
     Always,
 }
 
 impl GiveUp {
-    /// Only a new session can continue from the position of another instance.
+    /// Returns whether to give up after `error`. A fenced sink always gives up, because only a new
+    /// session can continue from the other instance's position.
     #[must_use]
     pub fn applies_to(self, error: &SinkError) -> bool {
         error.is_fenced()
@@ -39,11 +40,11 @@ impl GiveUp {
     }
 }
 
-/// What an open session without a write shows about the last error.
+/// Whether a sink has recovered from its last error, judged from an open session that has not written anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recovery {
     Unknown,
-    /// The sink is reported as running, but the next error continues the series.
+    /// The sink is reported as running, but the back-off and the retry limit are not reset yet.
     Probable,
     Complete,
 }
@@ -87,7 +88,7 @@ impl RetrySchedule {
             return Err(error.clone());
         }
         (self.idle_since, self.detection_time) = (None, error.detection_time);
-        // A target that limits its rate fails again and again, but works.
+        // A rate-limiting target fails repeatedly while making progress, so progress counts as success.
         if error.has_progressed {
             self.succeeded();
         }

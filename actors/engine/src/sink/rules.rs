@@ -89,8 +89,8 @@ impl Rules {
         self.patterns().skip(self.tables.len())
     }
 
-    /// Returns whether a table has fewer column rules or filters under the name `new`, or loses one
-    /// of them. If the former schema is unknown, it can be the schema of any rule.
+    /// Returns whether renaming `former` to `new` makes a table lose a column rule or filter. An empty
+    /// `former.schema` is unknown, and is assumed to match any rule.
     pub(super) fn is_escaped(&self, former: &TableName, new: &TableName) -> bool {
         let count = |name: &TableName| {
             self.restrictions()
@@ -173,7 +173,8 @@ impl Rules {
         masked.chain(&self.exclude_columns)
     }
 
-    /// Returns whether the sink may write a table that loses a rule when its schema is renamed.
+    /// Returns whether renaming the schema `former` to `new` may make the sink write a table that has
+    /// lost a rule or an exclusion.
     pub(super) fn is_schema_escaped(&self, former: &str, new: &str) -> bool {
         let name = |schema: &str, table: &str| TableName {
             schema: schema.to_owned(),
@@ -197,7 +198,8 @@ impl Rules {
             .any(|it| it.table.matches(&name.schema, &name.table))
     }
 
-    /// Returns whether these rules restrict a table in each way that `other` restricts any table.
+    /// Returns whether these rules hide the same columns of table `name` as `other` hides, and have a
+    /// column list or a filter for the table if `other` has one.
     pub(super) fn replaces(&self, other: &Self, name: &TableName) -> bool {
         let has_filter = self
             .filters

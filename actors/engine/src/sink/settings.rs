@@ -84,7 +84,7 @@ pub struct Settings {
     /// Whether Debezium's events have the `schema` part.
     pub has_debezium_schema: Option<bool>,
     pub rules: Rules,
-    /// Not part of the user's options. The node sets it.
+    /// Rules that were removed after their table or column ceased to exist. Set by the node, not by the user.
     pub former_rules: FormerRules,
     pub mask_key: Option<SecretRef>,
     pub dead_letter: Option<Url>,

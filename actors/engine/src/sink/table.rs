@@ -12,7 +12,7 @@ use crate::{apply::table::FIRST_USER_OID, dump::TableName};
 /// OID of the type `text`.
 pub const TEXT_OID: u32 = 25;
 
-/// The reason for the resync of a table that a target has stored in another incarnation.
+/// The resync reason for a table that the target stored during another incarnation of the source.
 pub const SWITCHED: &str =
     "the source has switched to another database, in which the table has other OIDs";
 
@@ -76,7 +76,8 @@ pub struct Column {
     pub default_expression: Option<String>,
     /// The value, in text format, of the rows that existed when the column was added.
     pub existing_rows_value: Option<String>,
-    /// Whether those rows have a value that a mask makes unknown. `ColumnSchema` has no such field.
+    /// Whether a mask makes `existing_rows_value` unknown although existing rows have a value.
+    /// `ColumnSchema` has no such field.
     #[serde(skip)]
     pub hides_existing_rows_value: bool,
     /// Describes the mask, and the source type if the values depend on it. Stored values are outdated

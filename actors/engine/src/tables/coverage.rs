@@ -204,7 +204,7 @@ pub enum MissingReason {
     /// Publishing it would make the application's UPDATE and DELETE fail.
     #[error("it has no replica identity")]
     NoIdentity,
-    /// From PostgreSQL 18 on, this also makes UPDATE and DELETE fail.
+    /// From PostgreSQL 18 on, publishing the table would make the application's UPDATE and DELETE fail.
     #[error("its replica identity includes generated columns, which are not published")]
     HidesGenerated,
     #[error("only its owner, role \"{0}\", may publish it")]
@@ -212,7 +212,7 @@ pub enum MissingReason {
     /// The table is not WAL-logged.
     #[error("it is unlogged")]
     Unlogged,
-    /// Its partitioned table is captured, so the stream has only a part of that table's changes.
+    /// The partition's parent is captured, so the stream has only some of the parent's changes.
     #[error("it is an unlogged partition")]
     UnloggedPartition,
     #[error("it is a foreign table, whose changes occur on the remote server")]

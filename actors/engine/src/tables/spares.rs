@@ -24,8 +24,8 @@ pub fn spare_names(publication: &str) -> Vec<String> {
     names.filter(|name| name.len() <= NAME_BYTES_MAX).collect()
 }
 
-/// Returns the spares of the publication with the given OID. `candidates` are the publications that have the name of
-/// one, by OID.
+/// Returns the spares of the publication with the given OID: the `candidates` that are older than it.
+/// `candidates` are the publications that are named like its spares, by OID.
 pub fn spares_among(
     candidates: &BTreeMap<u32, String>,
     publication: u32,

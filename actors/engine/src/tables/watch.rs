@@ -34,11 +34,11 @@ pub struct TableWatch {
     previous: Option<PreviousPoll>,
     /// Tables that the server refused to publish.
     refused: BTreeSet<u32>,
-    /// [`Outcome::joined`], until the stream has reported these tables.
+    /// The tables of [`Outcome::joined`], kept until the stream has reported them.
     joined: BTreeSet<TableName>,
-    /// [`Outcome::relabelled`], likewise.
+    /// The tables of [`Outcome::relabelled`], kept until the stream has reported them.
     relabelled: BTreeSet<TableName>,
-    /// [`Outcome::new_partitions`], likewise.
+    /// The partitions of [`Outcome::new_partitions`], kept until the stream has reported them.
     new_partitions: BTreeSet<u32>,
 }
 
@@ -272,7 +272,7 @@ impl TableWatch {
         for table @ Table { oid, name, .. } in found.tables {
             let mut ancestry = successors(Some(table), |it| tables.get(&it.parent?).copied());
             if found.publication.holds(table) {
-                // `source set` reports the tables that it selects and publishes at once.
+                // Skip a table that `source set` selected and published in one step: that command reports it.
                 let is_by_user = |was_selected: &bool| {
                     *was_selected || !captured.contains(name) || found.selection.tables.is_empty()
                 };

@@ -20,7 +20,7 @@ pub(super) struct Catalog {
     database: String,
     /// By the name of the view.
     layouts: HashMap<String, Layout>,
-    /// The IDs of storage tables that a later one has replaced.
+    /// The IDs of storage tables that a newer storage table has replaced.
     replaced: Vec<u32>,
     last_id: u32,
     last_revision: u32,
@@ -157,7 +157,8 @@ impl Catalog {
         self.drop_replaced().await
     }
 
-    /// Checks that a table can have its view, whose current comment is `comment`.
+    /// Checks that a table's view name is valid and not taken. `comment` is the comment of the existing
+    /// object with that name.
     pub(super) fn check_name(
         &self,
         name: &TableName,
@@ -227,7 +228,7 @@ impl Catalog {
             None => sql::create(&self.database, &layout, &comment),
         };
         self.client.execute(statement).await.map_err(|error| {
-            // A late statement has changed the table since the catalog was read. The exception's code is only BAD_ARGUMENTS.
+            // Retry if a delayed statement has changed the table. Match the text: the code is only BAD_ARGUMENTS.
             match error.message.contains("Cannot find constraint") {
                 true => SinkError::new(&sink::UNAVAILABLE, error.message),
                 false => error,

@@ -175,7 +175,7 @@ impl Client {
         let status = response.status().as_u16();
         let code = response.headers().get("x-clickhouse-exception-code");
         let code = code.and_then(|it| it.to_str().ok()?.parse().ok());
-        // A gateway can answer with status 200 and no body, which is also the response to a write.
+        // A proxy can respond with an empty 200, which looks like a successful write, so check the headers.
         let is_clickhouse = response
             .headers()
             .keys()

@@ -74,7 +74,7 @@ impl Config {
 }
 
 fn percent_decoded(text: &str) -> String {
-    // These characters have a meaning in a form, but not in a path or a user name.
+    // Escape the characters that the form decoder treats specially. They are literal in a path or user name.
     let text = text
         .replace('+', "%2B")
         .replace('&', "%26")

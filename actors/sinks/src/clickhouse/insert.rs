@@ -23,25 +23,27 @@ const INSERTS_MAX: usize = 4;
 /// The most rows that one query reads for their unchanged values.
 const LOOKUP_KEYS_MAX: usize = 16_384;
 
-/// The size of a step if memory allows it. See [`Inserter::step_bytes`].
+/// The maximum bytes per step when filling in unchanged TOASTed values. See [`Inserter::step_bytes`].
 const FILL_BYTES_MAX: usize = 32 << 20;
 
 pub(super) const INCOMPLETE: &str = "an update has an unchanged TOASTed value, and the target lacks the row; \
      if this recurs, set the table to REPLICA IDENTITY FULL";
 
-/// All sinks of a node take turns at rows that alone exceed a step. The node has reserved no memory
-/// for such a row, because its change is small.
+/// Lets only one sink of a node at a time read a target row that alone exceeds the step size. The node
+/// has reserved no memory for such a row, because the change that needs it is small.
 static LARGE_STEP: Mutex<()> = Mutex::const_new(());
 
 /// The rows of one table, none of which is rejected.
 pub(super) enum TableRows {
     Encoded(Arc<Binding>, Encoded),
-    /// The event indexes of parts that are encoded again for their insert, because memory is short.
+    /// Rows that did not fit in memory, as the event indexes of each part. Each part is encoded again
+    /// when it is inserted.
     Parts(Arc<Binding>, Vec<Arc<[usize]>>),
 }
 
 impl TableRows {
-    /// Keeps the encoded rows of `indexes` if they fit into `room`, which it then reduces.
+    /// Keeps the encoded rows of `indexes` if they fit into `room`, and subtracts their size from it.
+    /// Otherwise keeps only the indexes.
     pub(super) fn new(
         binding: Arc<Binding>,
         mut indexes: &[usize],
@@ -108,7 +110,7 @@ impl Inserter<'_> {
         Ok(())
     }
 
-    /// Limits the rows that one step reads, and the rows that it completes.
+    /// Returns the byte limit for one step of `fill_and_insert`, for both the rows it reads and the rows it completes.
     fn step_bytes(&self) -> usize {
         FILL_BYTES_MAX.min(self.bytes_max / INSERTS_MAX / 2)
     }

@@ -28,7 +28,7 @@ pub(super) struct Layout {
     pub(super) format: u32,
     /// The number in the storage table's name.
     pub(super) id: u32,
-    /// Increases with each change in the database. If two layouts have one name, the later counts.
+    /// Increases with each layout change in the database. Of two layouts with the same name, the higher revision wins.
     pub(super) revision: u32,
     /// The sink that wrote the rows. Another sink's versions are not comparable.
     pub(super) writer: String,
@@ -49,13 +49,14 @@ pub(super) struct Layout {
     /// When the OID and the column numbers were taken from the source's catalog. `None` if a DDL
     /// statement recorded them.
     pub(super) observed_at: Option<PgTime>,
-    /// The catalog's latest details, if they differ from those above. The difference is handled.
+    /// The latest details from the source's catalog, if they differ from this layout's. Any resync that
+    /// the difference needs has already been requested.
     pub(super) noted: Option<Details>,
     /// Rows with a lower version no longer exist.
     pub(super) min_version: u128,
 }
 
-/// A column of a storage table.
+/// A *slot*: one column of a storage table. It is unrelated to a replication slot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Slot {
     /// The number in the column's name.
@@ -108,7 +109,7 @@ pub(super) fn fits_file_name(database: &str, table: &str) -> bool {
     escaped.sum::<usize>() <= ESCAPED_NAMES_MAX
 }
 
-/// Returns the prefix of the snapshots that are taken while a source has one owner.
+/// Returns the name prefix of the verification snapshots that are taken during `epoch`.
 pub(super) fn snapshot_prefix(epoch: Epoch) -> String {
     format!("{SNAPSHOT_PREFIX}{}_", epoch.0)
 }

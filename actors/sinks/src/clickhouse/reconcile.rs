@@ -52,7 +52,7 @@ impl Context<'_> {
     fn slot(&self, id: u32, table: &Table, index: usize, column: &Column) -> Slot {
         let is_text = self.config.is_text(&table.name, &column.name);
         let mut target = Type::of(column, table.key.contains(&index), is_text);
-        // A log also has entries without values, such as a truncation.
+        // The append-only log of a keyless table also has entries without values, such as a truncation.
         target.is_nullable |= table.key.is_empty();
         Slot {
             id,
@@ -81,7 +81,7 @@ pub(super) fn reconcile(layouts: &[&Layout], table: &Table, context: &Context<'_
         Some(stored) if stored.incarnation != table.incarnation => {
             carry_over(stored, table, context)
         }
-        // A log keeps its entries, and a resync adds the new table's rows.
+        // A keyless table's log is not replaced: it keeps its entries, and a resync adds the new rows.
         Some(stored)
             if is_exact && context.trusts(stored) && stored.oid != 0 && !stored.is_log() =>
         {
@@ -208,7 +208,7 @@ fn has_lost_label(before: &Column, after: &Column) -> bool {
     after.number != 0 && labels.any(|label| !after.enum_labels.contains(label))
 }
 
-/// Returns why a catalog's description suggests a change that the rows do not show.
+/// Returns a resync reason if the source's catalog suggests a change since `before` that the rows do not show.
 fn suspicion(before: &Details, table: &Table) -> Option<&'static str> {
     if before.oid != table.oid && table.oid != 0 {
         return Some(REPLACED);
@@ -284,8 +284,8 @@ fn note_details(stored: &Layout, table: &Table, context: &Context<'_>) -> Plan {
     }
 }
 
-/// Returns whether `table` may come after a change of the column numbers that only the catalog has shown. A resync has then
-/// filled the slots by name.
+/// Returns whether `table` may be newer than a renumbering of columns that was seen only in the source's
+/// catalog (`stored.noted`). A resync has then already filled the slots by name.
 fn may_follow_noted(stored: &Layout, table: &Table) -> bool {
     let is_renumbered = |noted: &Column| {
         let mut slots = stored.slots.iter().map(|it| &it.source);
@@ -335,7 +335,7 @@ fn alter(stored: &Layout, table: &Table, context: &Context<'_>, has_same_oid: bo
         return create(table, context, Some("the table's key changed"));
     }
     plan.layout.key.clone_from(&stored.key);
-    // A repeated statement must not forget what the catalog showed later.
+    // Keep `noted`, so that a repeated statement does not discard the newer details from the catalog.
     if plan.layout.details() == stored.details() {
         plan.layout.noted.clone_from(&stored.noted);
     }

@@ -38,7 +38,7 @@ pub(super) struct Binding {
 pub(super) struct Field {
     slot: u32,
     pub(super) target: Type,
-    /// The index of the source's column. A schema of deletes can lack it.
+    /// The index of the source's column. `None` if the schema comes from deletes and lacks the column.
     column: Option<usize>,
 }
 
@@ -55,8 +55,8 @@ pub(super) struct Encoded {
     pub(super) rejected: Vec<(usize, String)>,
     /// The slots that got NULL and are not nullable. If there are any, `bytes` is invalid.
     pub(super) null_slots: BTreeSet<u32>,
-    /// The event counts of the parts that did not fit in memory. If there are any, `bytes` has only
-    /// the rows after them.
+    /// The number of events in each part whose encoding was discarded to save memory. `bytes` has only
+    /// the rows after these parts.
     pub(super) dropped_parts: Vec<usize>,
 }
 
@@ -93,7 +93,7 @@ fn put_log_columns(version: Checkpoint, ordinal: u64, operation: &str, out: &mut
     put_string(operation.as_bytes(), out);
 }
 
-/// Returns the insert of a log entry without values.
+/// Returns the insert data for an entry without values, such as a truncation, in the log of a keyless table.
 pub(super) fn log_mark(layout: &Layout, version: Checkpoint, operation: &str) -> Vec<u8> {
     let mut out = header(layout);
     layout

@@ -61,7 +61,7 @@ impl Snapshots {
         }
     }
 
-    /// Fails if an instance that does not wait at `at` has opened the database.
+    /// Fails if another sink or a newer instance has opened the database, or if the target has reached `at`.
     async fn check_writer(&self, at: Lsn) -> Result<(), SinkError> {
         let latest = position::latest(&self.client, &self.config.database).await?;
         let stamp = latest.map(|(_, stamp)| stamp);

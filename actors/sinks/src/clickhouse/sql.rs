@@ -18,7 +18,7 @@ use super::{
 pub(super) const DURABLE: &str =
     "SETTINGS fsync_after_insert = 1, fsync_part_directory = 1, min_rows_to_fsync_after_merge = 1";
 
-/// The comment of a view is this, its storage table's ID, a space, and its layout's revision.
+/// The prefix of a view's comment. The storage table's ID, a space and the layout's revision follow.
 pub(super) const VIEW_COMMENT: &str = "pgcapture view ";
 
 /// The columns after the slots. A deleted row with `_is_incomplete` stands for a row that the sink
@@ -98,8 +98,10 @@ pub(super) fn columns(layout: &Layout) -> Vec<(String, String)> {
     slots.chain(own).collect()
 }
 
-/// Each change of a storage table drops the constraint of the revision that it was planned for. A statement that arrives late, after its
-/// retry or from a replaced instance, therefore fails instead of undoing later changes.
+/// Returns the constraint that marks a layout's revision.
+///
+/// Each change of a storage table drops the constraint of the revision that it was planned for. A delayed statement,
+/// arriving after its own retry or from a replaced instance, therefore fails instead of undoing later changes.
 fn guard(layout: &Layout) -> String {
     format!("CONSTRAINT revision_{}", layout.revision)
 }
@@ -189,7 +191,7 @@ pub(super) fn view_comment(layout: &Layout) -> String {
 }
 
 pub(super) fn view(database: &str, layout: &Layout) -> String {
-    // The inner query has only the sink's names, so no alias can hide one of its columns.
+    // The inner query uses only the sink's own column names, so no alias can shadow one of its columns.
     let alias = |slot: &Slot| {
         format!(
             "_pgcapture_rows._pgcapture_{} AS {}",

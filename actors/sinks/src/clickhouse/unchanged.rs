@@ -49,7 +49,8 @@ fn key_of<'a>(encoded: &'a Encoded, row: &EncodedRow) -> &'a [u8] {
         .unwrap_or_default()
 }
 
-/// Returns the rows from `start` that need about `limit` keys, and these keys.
+/// Returns a range of rows that begins at `start`, and the keys to look up for their unchanged values:
+/// about `limit` at most.
 fn needed_keys(encoded: &Encoded, start: usize, limit: usize) -> (Range<usize>, HashSet<&[u8]>) {
     let (mut keys, mut size, mut previous) = (HashSet::new(), 0, None);
     for (index, row) in encoded.rows.iter().enumerate().skip(start) {
@@ -131,7 +132,7 @@ pub(super) fn fill(
         end: start,
         incomplete_at: None,
     };
-    // The version that the last row has replaced, which for a key change is the old row.
+    // The stored version that the previous row replaced. In a key change, it is the row under the old key.
     let mut replaced: Option<Latest<'_>> = None;
     for row in encoded.rows.get(range)? {
         if !row.has_moved && filled.end > start && filled.bytes.len() >= bytes_max {

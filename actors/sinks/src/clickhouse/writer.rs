@@ -110,7 +110,7 @@ impl Sink for Writer {
                 Body::DumpEnd(name) => self.end_dump(name, event.version).await?,
             }
         }
-        // The other half is for the rows that are read for their unchanged values.
+        // Reserve half of the memory for the target rows that are read to fill in unchanged values.
         let (mut tables, bytes_max) = (Vec::new(), self.output_bytes_max / 2);
         let mut room = bytes_max;
         for indexes in rows_by_table(batch) {
@@ -176,16 +176,16 @@ fn rows_by_table(batch: &Batch) -> Vec<Vec<usize>> {
 }
 
 impl Writer {
-    /// Returns whether a statement's schema must not be followed.
+    /// Returns whether a schema event is skipped instead of applied to the target.
     fn can_skip(&self, table: &Table) -> bool {
-        // A migration often adds the key in a later statement, so only a row needs one.
+        // A migration often adds the key in a later statement, so wait for a row before treating the table as keyless.
         let is_its_log =
             |it: &&Layout| it.is_log() && (it.has_oid_of(table) || it.name == table.name);
         let awaits_key = table.key.is_empty() && !self.catalog.layouts().iter().any(is_its_log);
         table.exactness == Exactness::Key || awaits_key
     }
 
-    /// Follows only the rename in a schema that is otherwise skipped. Later statements may use either name.
+    /// Applies only the table rename from an otherwise skipped schema, because later statements may use either name.
     async fn follow_name(&mut self, table: &Table) -> Result<(), SinkError> {
         let layouts = self.catalog.layouts().into_iter();
         let own = layouts.filter(|it| it.writer == self.config.writer.id && it.has_oid_of(table));
@@ -212,7 +212,7 @@ impl Writer {
         let plan = reconcile(&self.catalog.layouts(), table, &context);
         let has_view = self.catalog.check_view(&table.name).await?;
         let is_lost = has_view && self.catalog.get(&table.name).is_none();
-        // No dump spans a switchover, so one that has a table's first row already is the resync.
+        // No dump spans a switchover. If the first row after one is a dump row, the resync is already running.
         let is_dumped = matches!(&event.body, Body::Row(it) if it.operation == Operation::Read);
         if let Some(reason) = plan
             .resync
@@ -236,7 +236,8 @@ impl Writer {
         self.catalog.store(layout, defaults).await
     }
 
-    /// Returns `None` for deletes that have nothing to delete, or that a resync replaces.
+    /// Returns the mapping of a schema's rows to their storage table. Returns `None` for deletes that
+    /// have nothing to delete, or that a resync replaces.
     async fn bind(
         &mut self,
         table: &Arc<Table>,
@@ -319,7 +320,8 @@ impl Writer {
         Ok(Arc::new(Binding::new(Arc::clone(&binding.table), layout)))
     }
 
-    /// Removes a table's rows with a lower version. A log gets the entry `operation` instead.
+    /// Removes a table's rows that are older than `version`. For a keyless table's log, appends an
+    /// `operation` entry instead.
     async fn remove_older(
         &mut self,
         name: &TableName,

@@ -37,7 +37,8 @@ use crate::sink::Repairs;
 /// The number of manifests that are kept. One S3 request lists them all.
 pub(super) const MANIFESTS_KEPT: u64 = 100;
 
-/// The number of recent manifests that must exist. The rest of those kept may be removed by a newer writer during a listing.
+/// The number of recent manifests that must exist. It is below `MANIFESTS_KEPT`, because a newer writer
+/// may remove the oldest manifests during a listing.
 const MANIFESTS_CHECKED: u64 = 90;
 
 /// How often a claim is attempted while another writer keeps committing.
@@ -49,9 +50,9 @@ struct Manifest {
     stamp: Stamp,
     /// The unique name of this attempt to commit. The staged files are `ID-0`, `ID-1` and so on.
     id: String,
-    /// The final paths. Empty in a claim.
+    /// The final paths of the files. Empty in a claim, the manifest with which a new writer fences earlier writers.
     files: Vec<String>,
-    /// The number of the claim that last found a manifest missing. Older manifests need not exist.
+    /// The number of the latest claim that found a manifest missing. Manifests with lower numbers need not exist.
     #[serde(default)]
     first: u64,
 }
@@ -267,7 +268,8 @@ impl Committer {
         self.unstage(manifest).await
     }
 
-    /// An emptied target may have a new owner by now, which the next manifest would displace.
+    /// Fails if the target was emptied or restored. It may have a new owner by now, which the next
+    /// manifest would displace.
     async fn check_not_restored(&self) -> Result<(), SinkError> {
         let latest = manifest_numbers(self.store()).await?.into_iter().max();
         match latest >= Some(self.number) {

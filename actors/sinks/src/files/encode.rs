@@ -28,7 +28,8 @@ use crate::{
     sink::{Target, WriteError},
 };
 
-/// A reader cannot find the unchanged values of such a row, because they are under another key.
+/// The resync reason for an insert that lacks unchanged TOASTed values. Readers cannot look these values
+/// up, because no earlier row has the same key.
 const INCOMPLETE_INSERT: &str = "a row with an unchanged TOASTed value got a new key or entered \
                                  the filter; REPLICA IDENTITY FULL avoids this resync";
 
@@ -135,7 +136,7 @@ impl Encoded {
         }
         let last = (group.by_name.as_deref(), group.by_oid.as_deref());
         Ok(match shape::transition(last, &shape, table, fields) {
-            // No dump spans a switchover, so this one already is the resync.
+            // No dump spans a switchover, so the dump that delivers these rows is already the resync.
             Transition::Stale(reason) if reason == SWITCHED && group.starts_with_dump_row => {
                 Transition::Compatible { added: Vec::new() }
             }
@@ -175,8 +176,8 @@ impl Encoded {
         Ok(())
     }
 
-    /// Starts the group's file, with a row for added columns if there are any. Also returns why the
-    /// table needs a resync.
+    /// Starts the group's file, with a row for added columns if there are any. Also returns the reason
+    /// for a resync, if the table needs one.
     fn start_parquet(
         &mut self,
         batch: &Batch,

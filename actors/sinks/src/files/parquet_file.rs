@@ -132,7 +132,7 @@ impl ParquetFile {
         Self::new(fields.into_iter().enumerate())
     }
 
-    /// Ends a row. `is_unchanged` takes the index of a cell.
+    /// Ends a row by adding its metadata columns. `is_unchanged` takes the index of a cell.
     fn end_row(&mut self, operation: &str, event: &Event, is_unchanged: impl Fn(usize) -> bool) {
         self.pending_count += 1;
         self.operation.push_bytes(operation.as_bytes());

@@ -56,7 +56,7 @@ impl Shape {
             key_numbers.clear();
         }
         let mut fields: Vec<_> = fields.iter().map(|(_, field)| field.clone()).collect();
-        // A column of unknown type has no field, but earlier files have its values. It may be renamed next.
+        // Keep the earlier field of a column of unknown type: earlier files have its values, and it may be renamed.
         let is_untyped = |field: &&Field| {
             let mut untyped = table.columns.iter().filter(|it| it.type_oid == 0);
             untyped.any(|it| it.name == field.name)
@@ -85,7 +85,7 @@ fn has_same_type(before: &Field, after: &Field) -> bool {
     values(before) == values(after) && (!has_details || before.mask == after.mask)
 }
 
-/// Returns whether a field is new, or else why earlier files cannot be combined with it.
+/// Returns whether a field is new. Fails with a resync reason if earlier files cannot be combined with the field.
 fn is_added(
     (before, after): (&Shape, &Shape),
     field: &Field,
@@ -129,7 +129,7 @@ pub(super) fn transition(
     fields: &[(usize, Field)],
 ) -> Transition {
     let mut added = Vec::new();
-    // After a switchover, the shape under the table's former name has another OID.
+    // After a switchover, the shape of the table's former name has another OID, so `by_oid` misses it.
     let is_unseen_rename = table.is_renamed && table.incarnation > 0 && by_oid.is_none();
     if is_unseen_rename || by_oid.is_some_and(|before| before.name != after.name) {
         return Transition::Stale("the table was renamed".to_owned());

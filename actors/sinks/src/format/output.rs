@@ -20,7 +20,7 @@ pub struct Output {
 /// Handles a text that has grown beyond `bytes_max`.
 struct Overflow {
     bytes_max: usize,
-    /// Takes the whole text. Without it, the excess is dropped.
+    /// Receives the whole text when it exceeds `bytes_max`. If `None`, the excess is dropped.
     send: Option<Box<dyn FnMut(String) + Send>>,
     dropped: usize,
 }
@@ -91,7 +91,8 @@ impl Output {
         self.text.len() + self.overflow.dropped
     }
 
-    /// Returns to the state in which the text was complete and had `length` bytes.
+    /// Truncates the text to `length` bytes and resets the count of dropped bytes. The text must be
+    /// complete up to `length`.
     pub fn rewind(&mut self, length: usize) {
         self.text.truncate(length);
         self.overflow.dropped = 0;

@@ -1,4 +1,4 @@
-//! The callbacks of all clients, and waits that end early when a connection reports its cause.
+//! The librdkafka callbacks of all clients, and waits that end early once a callback reports why a connection fails.
 //!
 //! librdkafka retries a wrong password or certificate until a call times out. It reports the cause
 //! only through callbacks, which run when the client is polled.
@@ -27,7 +27,8 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a wait continues although all brokers are down, so that a reconnect can succeed.
 const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 
-/// The timeouts of the attempts at a blocking call. They grow, so that a slow network works too.
+/// The first and the maximum timeout for attempts at a blocking call. The timeout grows, so that a slow
+/// network works too.
 const FIRST_STEP: Duration = Duration::from_millis(250);
 const STEP_MAX: Duration = Duration::from_secs(4);
 
@@ -42,7 +43,7 @@ pub(super) const NO_EVENT: usize = usize::MAX;
 pub(super) struct DeliveryFailure {
     pub(super) code: Code,
     pub(super) topic: String,
-    /// The event of the first record.
+    /// The index of the first undelivered record's event.
     pub(super) index: usize,
     pub(super) count: usize,
     /// The size of the keys and values.

@@ -241,7 +241,7 @@ impl Producer {
             }
             self.flush_step();
             if is_purged {
-                // There is a failure report for each partition.
+                // Poll again, because the purge produces one failure report per partition.
                 self.poll();
             }
             self.check("write to Kafka", since)?;
@@ -249,7 +249,7 @@ impl Producer {
         Ok(())
     }
 
-    /// Sends the record batches that are not full too, and runs at most one callback.
+    /// Sends queued record batches even if they are not full, and runs at most one callback.
     fn flush_step(&self) {
         pgcapture_kafka_native::flush(&self.inner, POLL_STEP);
         self.inner.poll(Duration::ZERO);

@@ -24,8 +24,8 @@ use super::{
 
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A partition can end before its range for two reasons: retention has removed the last records, or
-/// a new leader does not expose them yet. Only waiting distinguishes these cases.
+/// How long to wait when a partition ends before its offset range does. Either retention has removed the
+/// last records, or a new leader does not expose them yet. Only waiting distinguishes these cases.
 const SHORT_PARTITION_WAIT: Duration = Duration::from_secs(5);
 
 /// The offsets to read, by partition.
@@ -144,11 +144,12 @@ impl Reader {
     }
 }
 
-/// librdkafka recovers from a connection error, but may skip the records that it cannot decode.
+/// Returns whether an error must end a read. librdkafka recovers from a connection error, but may skip
+/// the records that it cannot decode.
 fn is_permanent(error: &KafkaError) -> bool {
     let code = errors::code_of(error);
     let is_corrupt = [Code::BadMessage, Code::BadCompression].contains(&code);
     let is_specific = errors::classify(code).code != sink::UNAVAILABLE.code;
-    // The context reports these two with their cause.
+    // Authentication and SSL errors are excluded, because `Context` reports them with their cause.
     is_corrupt || is_specific && ![Code::Authentication, Code::SSL].contains(&code)
 }

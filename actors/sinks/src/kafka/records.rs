@@ -42,7 +42,7 @@ pub(super) struct Record<'a> {
     pub(super) version: Option<&'a str>,
     /// A header with the other key of a key change.
     pub(super) other_key: Option<(&'static str, &'a str)>,
-    /// The bytes that the fields lack, because they exceed `max_record_bytes`.
+    /// The number of bytes that were dropped from the fields because they exceed `max_record_bytes`.
     pub(super) dropped: usize,
 }
 

@@ -81,7 +81,8 @@ impl Routes {
         self.tables.values().map(|topic| topic.name.as_str())
     }
 
-    /// Returns the table of a topic that was created again, given its current ID. Stores the ID if none is known.
+    /// Returns the topic's table if `id` differs from the stored ID, which means that the topic was
+    /// recreated. Stores `id` if no ID is known.
     pub(super) fn compare_id(&mut self, topic: &str, id: TopicId) -> Option<TableName> {
         let owner = self.owners.get_mut(topic)?;
         if owner.topic_id.is_none() {

@@ -194,11 +194,11 @@ impl Session {
             let route = route(event);
             match &event.body {
                 Body::DumpEnd(table) => {
-                    // A missing topic for the event should fail before the long scan.
+                    // Look up the event's own topic first, so that a missing topic fails before the long scan.
                     self.look_up(route)?;
                     self.repair(table, event.version)?;
                 }
-                // It must also reach the partitions that were added since the last lookup.
+                // A TRUNCATE must also reach the partitions that were added since the last lookup.
                 Body::Truncate(_) => drop(self.look_up(route)?),
                 Body::Row(_) | Body::Message { .. } => {}
                 Body::Schema(_) => continue,
@@ -327,7 +327,8 @@ impl Session {
         Err(self.producer.to_error(undelivered))
     }
 
-    /// Comes first, so that one request can register all partitions of a small transaction.
+    /// Sends the stamp and any unsaved owner records. They come first in a transaction, so that one
+    /// request can register all partitions of a small transaction.
     fn send_stamp(&mut self, position: Option<Checkpoint>) -> Result<(), Failure> {
         let stamp = to_json(&self.config.target.writer.stamp(position))?;
         let mut entries = vec![(STAMP_KEY.to_owned(), stamp)];

@@ -29,7 +29,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
 struct Request {
     batch: Arc<Batch>,
-    /// Whether resyncs are stored for the batch's deleted topics, so that these may be created again.
+    /// Whether resync requests are stored for the batch's deleted topics, so that the topics may be recreated.
     has_resyncs: bool,
     caller: oneshot::Sender<Result<Outcome, WriteError>>,
 }

@@ -10,7 +10,7 @@ use pgcapture_engine::sink::{
 
 use crate::{definition::Definition, host::Host};
 
-/// Returns a schema event for each table in `ends`, which are the ends of one dump.
+/// Returns a schema event for each table in `ends`, which are `DumpEnd` events of one dump.
 pub(super) async fn schema_events(
     definition: &Definition,
     host: &dyn Host,
@@ -24,7 +24,7 @@ pub(super) async fn schema_events(
     let schemas = host.schemas(&names.collect()).await?;
     let mut previewer = definition.previewer(host).await?;
     previewer.add_types(host.types(incarnation).await?);
-    // A rule that does not fit the current catalog halts the sink only at a row, which may follow a further migration.
+    // Only warn if a rule conflicts with the current catalog: a later migration may fix that before a row arrives.
     let sink = &definition.names().sink;
     let warn =
         |error: &SinkError| tracing::warn!(sink, "an empty table is not created yet: {error}");

@@ -75,7 +75,7 @@ pub(super) async fn read(
             .flatten();
         if arrived.is_none() {
             if !is_writing {
-                // Others wait for the batch, so it does not wait until it is due.
+                // Flush early if a verification or the memory permit of large rows is waiting for this batch.
                 if gate.borrow().is_some() || permit.is_some() {
                     collector.seal();
                 }
@@ -120,7 +120,7 @@ pub(super) async fn read(
             .and_then(|limit| delivery.split_off(limit));
         collector.limit_batch_bytes(host.batch_bytes_max());
         collect(&mut collector, delivery, host, started).await?;
-        // A rejected row ends the loop before the next report.
+        // Report now, because a rejected row would end the loop before the next report.
         report_collected(&collector, status);
         for range in collector.take_rejected_ranges() {
             subscription.requeue(range, OUTDATED_RANGE).await?;

@@ -16,7 +16,7 @@ pub(super) struct Resync {
     status: watch::Sender<Status>,
     backoff: Backoff,
     next_step: Instant,
-    /// The number of dumps in a row that left requests.
+    /// The number of consecutive dumps that left resync requests unsatisfied.
     failed_dumps: u32,
     /// When the target first failed to remove the rows that are older than the claimed dump.
     end_failing_since: Option<Instant>,

@@ -19,7 +19,7 @@ pub(super) struct Retry {
     schedule: RetrySchedule,
     started: Instant,
     status: watch::Sender<Status>,
-    /// Whether large rows are being written, or the previous session ended at such rows.
+    /// Whether large rows are being written, or the previous session ended while writing large rows.
     pub(super) is_large_write_pending: bool,
 }
 
@@ -65,7 +65,7 @@ impl Retry {
 
     /// Records that the target and the session are open.
     pub(super) fn idled(&mut self) {
-        // The sink is not idle, but waits for its turn at the rows that have failed.
+        // The sink is not idle: it is waiting for its turn to retry the large rows that failed.
         if self.is_large_write_pending {
             return;
         }

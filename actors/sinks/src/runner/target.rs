@@ -232,7 +232,7 @@ impl TargetWriter {
         }
     }
 
-    /// Makes one attempt to write the ends of a dump. Returns the error if a later attempt may succeed.
+    /// Makes one attempt to write a dump's `DumpEnd` events. Returns `Ok(Some(error))` if a later attempt may succeed.
     pub(super) async fn write_ends(
         &mut self,
         ends: Vec<Event>,
@@ -250,7 +250,7 @@ impl TargetWriter {
         }
     }
 
-    /// Writes the ends, and then the schemas of the tables without rows.
+    /// Writes the `DumpEnd` events, and then the schemas of the tables for which the dump had no rows.
     async fn end_dump(&mut self, ends: Vec<Event>, retry: &mut Retry) -> Result<(), SinkError> {
         self.write_once(ends.clone(), retry).await?;
         let mut empty = Vec::new();
@@ -318,7 +318,7 @@ impl TargetWriter {
         // No dump starts, because every further update of such a row would start another.
         self.requests.list(&incomplete, ENTERED_FILTER).await?;
         self.divert(&dead_letters, retry).await?;
-        // A batch with the ends of a dump has no position of its own.
+        // A batch of `DumpEnd` events has no position of its own.
         batch.position = batch.position.max(self.stored);
         if self.stores_position && !batch.events.is_empty() {
             batch.position = batch.position.or(Some(ONLY_DUMP_ROWS));

@@ -19,7 +19,7 @@ static SUSPENDED: Mutex<Vec<(Weak<Batch>, Progress)>> = Mutex::new(Vec::new());
 pub(super) struct Progress {
     /// The number of leading events that the receiver has accepted.
     pub(super) written: usize,
-    /// The ends of requests that are already cut, with the nearest last.
+    /// The end indexes of the requests whose boundaries are already fixed. The next request's end is last.
     ends: Vec<usize>,
     /// Distinguishes this batch from an equal one.
     nonce: u64,

@@ -67,7 +67,7 @@ pub(super) fn check_warning(status: StatusCode) -> Option<String> {
 /// invalid or in the past.
 pub(super) fn retry_after(value: &str, now: PgTime) -> Option<Duration> {
     let delay = if !value.is_empty() && value.bytes().all(|it| it.is_ascii_digit()) {
-        // Only an overflow can fail.
+        // The value has only digits, so parsing can fail only by overflow.
         Duration::from_secs(value.parse().unwrap_or(u64::MAX))
     } else {
         let date: Timestamp = DateTimeParser::new().parse_timestamp(value).ok()?;

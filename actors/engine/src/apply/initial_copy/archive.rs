@@ -93,7 +93,7 @@ fn names_relation(named: &str, relations: &BTreeSet<String>) -> bool {
 /// the settings, which an older server may not support.
 #[must_use]
 pub(super) fn statements(script: &str) -> &str {
-    // The second form is that of `--verbose`.
+    // `pg_restore --verbose` prints the second form of heading.
     let headings = ["\n--\n-- Name: ", "\n--\n-- TOC entry "];
     let Some(start) = headings.iter().filter_map(|it| script.find(it)).min() else {
         return "";

@@ -41,8 +41,8 @@ pub struct KeyOrder {
 }
 
 impl KeyOrder {
-    /// Sorts each group in an archive's table of contents. Its entries move to the place of the first
-    /// one, so they still precede the entries that need them.
+    /// Sorts the entries of each group in an archive's table of contents. A group's entries all move to
+    /// the position of its first entry, so they still precede the entries that depend on them.
     #[must_use]
     pub fn sorted(&self, list: &str) -> String {
         let ranked = self.entries.iter().enumerate();
@@ -73,7 +73,7 @@ impl KeyOrder {
             let added = AddedConstraint::parse(statement)?;
             let reference = references.get(&[added.table, added.name].map(str::to_owned))?;
             let columns = Vec::from_iter(reference.key_columns.iter().map(|it| quote_ident(it)));
-            // Only this list directly follows a quoted name.
+            // Only the list of referenced columns directly follows a quoted name, without a space.
             let list = format!("\"({})", columns.join(", "));
             let start = statement.strip_suffix(added.definition)?;
             Some([start, &added.definition.replacen(&list, "\"", 1)].concat())

@@ -11,7 +11,8 @@ pub enum SuperuserStatement {
     PublicOwner { owner: String },
     /// Only the owner of a schema can set its comment. An administrator may own `public` and the schemas of extensions.
     SchemaComment { schema: String },
-    /// Changes the session's authorization for a grant by another grantor. This statement changes only its role.
+    /// `SET` or `RESET SESSION AUTHORIZATION` around a grant by another grantor. Holds the `SET ROLE` or
+    /// `RESET ROLE` statement to run instead.
     Grantor(String),
 }
 

@@ -75,7 +75,7 @@ impl Trigger {
         self.action != Action::Check && !self.deletes()
     }
 
-    /// `next` must reference the table that `self` acts on.
+    /// Returns whether this trigger's action fires `next`, which must reference the table that this trigger acts on.
     fn fires(&self, next: &Self) -> bool {
         match next.event {
             Event::Delete => self.deletes(),
@@ -83,7 +83,7 @@ impl Trigger {
         }
     }
 
-    /// Both triggers must act on the same table.
+    /// Returns whether the result can depend on which trigger fires first. Both must act on the same table.
     fn conflicts_with(&self, other: &Self) -> bool {
         // After an update of a shared column, the other key no longer finds the row.
         let hides_rows =
@@ -157,8 +157,8 @@ fn ids<'a>(triggers: &[&'a Trigger]) -> Vec<TriggerId<'a>> {
     triggers.iter().map(|it| it.id()).collect()
 }
 
-/// A referenced table whose keys act in another order. The lists have all keys whose order matters,
-/// so adding those again in the source's order removes the difference.
+/// A referenced table whose foreign keys fire in a different order on the replica. The lists hold every
+/// key whose order matters, so recreating these keys in the source's order removes the difference.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Reordered<'a> {
     pub(super) table: &'a str,

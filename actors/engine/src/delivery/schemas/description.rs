@@ -29,7 +29,7 @@ impl Recorded {
     pub fn of(row: &Change<'_>) -> Option<Self> {
         let json = row.text("effects")?;
         let Ok(effects) = serde_json::from_str::<Effects>(&quote_escapes(&json)) else {
-            // The catalog replaces a record that this release cannot read.
+            // Mark an unreadable record as incomplete, so that the schemas are read from the catalog instead.
             return Some(Self {
                 is_incomplete: true,
                 ..Self::default()

@@ -32,7 +32,7 @@ pub enum Statement {
     #[default]
     Other,
     Create,
-    /// The names can also be those of indexes and other dependent objects.
+    /// The dropped names, which can include indexes and other dependent objects.
     Drop(Vec<TableName>),
     Rename {
         from: Relation,

@@ -16,7 +16,8 @@ pub(super) struct KeyHistory {
     state: State,
 }
 
-/// Whether the last statement has left the table a key. A row cannot show that, because it may carry a later key.
+/// Whether the table still has a key after the last DDL statement. A row cannot show this, because it
+/// may already carry a key that is added later.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
     #[default]
@@ -95,8 +96,8 @@ fn column<'a>(schema: &'a TableSchema, name: &str) -> Option<&'a ColumnSchema> {
     schema.columns.iter().find(|it| it.name == name)
 }
 
-/// Returns whether some format writes the same stored values differently now. Other such changes of a type rewrite the table,
-/// which is reported.
+/// Returns whether a type change makes some sink format write the same stored values differently. Type
+/// changes that rewrite the table are not covered, because rewrites are reported separately.
 fn is_reformatted(before: &ColumnSchema, after: &ColumnSchema) -> bool {
     const CIDR: u32 = 650;
     const INET: u32 = 869;

@@ -14,7 +14,8 @@ use crate::{
     sink::{error::SinkError, former_rules::FormerRule, rules::Rules},
 };
 
-/// Fails if a table's new name has fewer rules than a former name, whose schema is empty if it is unknown.
+/// Fails if renaming `former` to `name` takes the table out of a rule or an exclusion. `former.schema`
+/// is empty if it is unknown.
 pub(super) fn check_table(
     rules: &Rules,
     former: Option<&TableName>,
@@ -128,7 +129,7 @@ fn check_column(
         );
         Err(SinkError::new(&RULE_MISMATCH, message))
     };
-    // The record of such a statement lists the type instead of its tables.
+    // A statement that alters typed tables records their composite type instead of the tables.
     if rules.hides_anywhere(from) && !rules.hides_anywhere(to) && alters_typed_tables(row)? {
         return escapes(&"a typed table", "masked or excluded");
     }
@@ -157,9 +158,10 @@ fn alters_typed_tables(row: &Change<'_>) -> Result<bool, SinkError> {
     )
 }
 
-/// Fails unless each former rule has a successor under the new name, which may be only the first of
-/// several. `is_replaced(rule, others)` returns whether `others` protect under the new name what the
-/// former `rule` protected under the old one.
+/// Fails unless each removed (former) rule has a replacement under the new name, which may itself be renamed later.
+///
+/// `is_replaced(rule, others)` returns whether `others` protect under the new name what `rule` protected under the old
+/// name.
 fn check_former_rules(
     current: &Rules,
     former: &[FormerRule],

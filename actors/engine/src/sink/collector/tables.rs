@@ -45,7 +45,8 @@ pub(super) struct Tables {
 struct Entry {
     schema: TableSchema,
     key: KeyHistory,
-    /// Only deletes have had this schema. The catalog may have columns that were added after them.
+    /// Whether only deletes have used this schema so far. It may then list catalog columns that were
+    /// added after those deletes.
     is_unconfirmed: bool,
     /// Built for the first row that the sink writes, so that skipped rows cannot violate a rule.
     mapping: Option<Arc<Mapping>>,
@@ -198,7 +199,7 @@ impl Tables {
         let mut difference = match before {
             _ if former.is_some() => Difference::Renamed,
             None => Difference::New,
-            // A row may have brought the key that this statement restores.
+            // A statement that restores a dropped key counts even if a row has already brought the same schema.
             Some(it) if it.schema == *schema && !it.key.is_dropped() => return Difference::None,
             Some(it) => difference(&it.schema, schema),
         };
@@ -225,8 +226,8 @@ impl Tables {
         difference
     }
 
-    /// Returns whether a statement may replace a key from before this session. `difference` is the
-    /// result of [`Self::set`] for the statement's `schema`.
+    /// Returns whether a statement may have replaced a key that the table had before this session.
+    /// `difference` is the result of [`Self::set`] for the statement's `schema`.
     pub(super) fn replaces_unknown_key(
         &mut self,
         statement: &Statement,

@@ -28,7 +28,7 @@ impl Changes {
     }
 
     /// Returns the tables whose capture stops. If a partitioned table is replaced by some of its
-    /// partitions, only the others are lost.
+    /// partitions, returns only its other partitions.
     #[must_use]
     pub fn lost_tables(&self, before: &Coverage, after: &Coverage) -> Vec<TableName> {
         if !after.split.iter().any(|it| self.drop.contains(&it.table)) {

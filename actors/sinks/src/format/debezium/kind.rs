@@ -8,10 +8,10 @@ use super::{
     temporal::Unit,
 };
 
-/// The stand-in for an unchanged TOASTed value.
+/// Debezium's placeholder for an unchanged TOASTed value.
 const UNAVAILABLE: &str = "__debezium_unavailable_value";
 
-/// Its stand-in in a `uuid[]`: the name-based UUID of [`UNAVAILABLE`].
+/// The placeholder for an unchanged TOASTed `uuid[]`: the name-based UUID of [`UNAVAILABLE`].
 const UNAVAILABLE_UUID: &str = "b68a35a7-17ad-35b3-af2a-ae46edb4545a";
 
 const POINT_FIELDS: &str = concat!(
@@ -26,7 +26,7 @@ const VARIABLE_DECIMAL_FIELDS: &str = concat!(
     r#"{"type":"bytes","optional":false,"field":"value"}]"#,
 );
 
-/// The type of a single value, by the PostgreSQL format from which it is easier to convert.
+/// The type of a single value, grouped by whether it is converted from PostgreSQL's binary or text format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Binary(FromBinary),
@@ -126,7 +126,7 @@ impl Type {
         }
     }
 
-    /// Returns the JSON for an unchanged TOASTed value. Returns `None` if the type has no stand-in
+    /// Returns the JSON for an unchanged TOASTed value. Returns `None` if the type has no placeholder
     /// that consumers recognize.
     pub(super) fn placeholder(self) -> Option<String> {
         use {FromBinary as B, FromText as T};

@@ -28,7 +28,7 @@ const COLUMN_BYTES: usize = 512;
 /// Kafka's limit for topic names, which Debezium also applies to the names of schemas.
 const NAME_CHARS_MAX: usize = 249;
 
-/// The place of a value in an event.
+/// The part of an event in which a value appears.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Part {
     Key,

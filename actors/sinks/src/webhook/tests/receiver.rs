@@ -164,7 +164,7 @@ async fn an_oversized_event_is_rejected(receiver: &Receiver) -> Result<()> {
     Ok(())
 }
 
-/// The second operation is that of dead letters, whose batches have no position either.
+/// The `Insert` case represents dead letters, whose batches have no position, like those of dump rows.
 async fn equal_rows_without_a_key_get_different_ids(receiver: &Receiver) -> Result<()> {
     let mut keyless = table("visits", vec![column("id", 1, 20)]);
     keyless.key.clear();

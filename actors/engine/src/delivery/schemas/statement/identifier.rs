@@ -25,7 +25,8 @@ pub(super) fn identifier(rest: &mut &[Token<'_>]) -> Option<String> {
     Some(name)
 }
 
-/// Removes the rest of an unquoted name from its first byte that is not UTF-8, which is written as in `\xE9`.
+/// Consumes and returns the rest of an unquoted name, starting at its first non-UTF-8 byte, which is
+/// escaped as in `\xE9`.
 fn escaped_bytes(rest: &mut &[Token<'_>]) -> String {
     let mut name = String::new();
     while let [sign, word, after @ ..] = *rest

@@ -26,7 +26,7 @@ use crate::format::debezium::envelope::DEBEZIUM_VERSION;
 
 const SNAPSHOT_ROW: &str = "INSERT INTO orders VALUES (1, 'first', 12.34)";
 
-/// Stands for a fact that one side does not have.
+/// Placeholder for an entry that is missing from Debezium's or pgcapture's output.
 const NONE: &str = "(none)";
 
 const RECORD_TIMEOUT: Duration = Duration::from_secs(120);

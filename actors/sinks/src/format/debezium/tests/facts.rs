@@ -1,4 +1,4 @@
-//! Reduces the records of either producer to named pieces of text, which the fixtures store.
+//! Reduces Debezium's or pgcapture's records to named pieces of text (*facts*), which the fixtures store.
 //!
 //! The text is cut out of the records and never serialized again, so comparisons are byte for byte.
 
