@@ -287,7 +287,7 @@ fn handle_failure(
             (AgentState::Halted, Some(OPERATOR_RETRY_INTERVAL))
         }
         RetryPolicy::Halt => {
-            // An earlier acceptance does not apply to this error.
+            // An operator's acceptance of an earlier gap does not apply to this error.
             parts.decision.is_accepted.store(false, Ordering::SeqCst);
             error!(
                 source,

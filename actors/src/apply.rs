@@ -165,7 +165,7 @@ async fn run(
         let halts =
             error.retry_policy() == RetryPolicy::Halt || rejection_count >= RECOPY_ATTEMPTS_MAX;
         status.send_modify(|status| {
-            // A blocked server reads nothing, which ends the connection when a large row is sent.
+            // Keep the "blocked" diagnostic: a blocked server reads nothing, so a large row ends the connection.
             let is_blocked = status
                 .diagnostic
                 .as_ref()

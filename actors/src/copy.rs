@@ -98,7 +98,7 @@ pub async fn copy(
     let indexes = archive.section("post-data", &guarded, &templates).await?;
     let is_guarded = tables.is_guarded || indexes.is_guarded;
     let corrections = plan.corrections(&mut source).await?;
-    // Pieces cannot be reused if they were cut at another size, or if a failover may have undone their rows.
+    // Earlier pieces are reusable only with the same piece size and timeline, because a failover may undo rows.
     let (piece_bytes, timeline) = (options.piece_bytes, server.timeline.unwrap_or_default());
     let tables = format!("-- {piece_bytes} {timeline}\n{}{corrections}", tables.sql);
     let id = &options.id;

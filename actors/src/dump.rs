@@ -193,7 +193,7 @@ pub struct RangeTicket {
     /// The source into whose change stream the rows are merged.
     pub source: String,
     pub heap: Heap,
-    /// The part of the heap to read.
+    /// The part of the physical table to read.
     pub extent: Extent,
     /// Restricts the read to rows with these keys. A sweep reads all keys.
     pub keys: Option<KeyRange>,
@@ -201,7 +201,7 @@ pub struct RangeTicket {
     pub replica: String,
     /// The node that reads the range. Empty on a single node, which reads the range itself.
     pub node: String,
-    /// The address of that node. Empty if the cluster state has none.
+    /// The address of the node that reads the range. Empty if the cluster state has none.
     pub address: String,
     /// The snapshot must contain every transaction that commits before this position, regardless of
     /// how far the session has delivered.

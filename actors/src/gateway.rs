@@ -179,7 +179,7 @@ impl GatewayHandle {
         Ok(local)
     }
 
-    /// Rejects a name that is too long, unless an earlier release has stored its subscription.
+    /// Rejects a consumer name that is too long, unless its subscription already exists from an earlier release.
     pub async fn check_name(&self, id: &SubscriptionId) -> Result<(), CaptureError> {
         let length = id.consumer.len();
         if length <= CONSUMER_NAME_BYTES_MAX || self.hub.cursors.load(id).await?.is_some() {
@@ -257,7 +257,7 @@ impl GatewayHandle {
         let resolved = self.hub.resolve_id(id).await?;
         let (log, memory) = (&resolved.log, &self.hub.limits.memory);
         let mut position = feed::find_position(log, start, memory).await?;
-        // Only an earlier owner of the source may have the changes that the subscription has yet to read.
+        // Keep an older position that is still readable: an earlier owner of the source may have those changes.
         if start == StartAt::Earliest
             && let Some(Cursor { low_watermark, .. }) = self.hub.cursors.load(id).await?
             && low_watermark < position.low_watermark
@@ -270,7 +270,8 @@ impl GatewayHandle {
         self.move_to(id, position).await
     }
 
-    /// Moves a subscription to the oldest change in the owner's change log, even if it could still read some older ones.
+    /// Moves a subscription to the oldest change in the owner's change log, even if older changes are still readable
+    /// from an earlier owner.
     ///
     /// # Errors
     ///

@@ -256,7 +256,7 @@ pub struct LogExtent {
     /// The oldest retained entry. In a change log that was reset and is still empty, the position
     /// of its future first entry.
     pub earliest: Option<Checkpoint>,
-    /// Commit time of that entry's transaction. Zero if unknown.
+    /// Commit time of the oldest retained entry's transaction. Zero if unknown.
     pub earliest_time: PgTime,
     /// The durable end.
     pub tail: Tail,

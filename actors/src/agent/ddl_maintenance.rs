@@ -110,6 +110,9 @@ async fn update(
     Ok(())
 }
 
+/// Configures which new tables the event triggers publish, and moves tables from the spare publications into the main
+/// one.
+///
 /// Returns `false` if a spare publication still has tables, or a lock has postponed other work.
 async fn configure_triggers(
     parts: &PipelineParts,

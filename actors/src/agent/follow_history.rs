@@ -46,13 +46,13 @@ pub(super) struct FollowedHistory {
 }
 
 impl HistoryCheck<'_> {
-    /// Continues the history `known` on the probed server.
+    /// Compares the recorded history `known` with the probed server, and returns the history to follow from now on.
     pub(super) async fn follow(
         mut self,
         known: Option<&History>,
         probe: &SourceProbe,
     ) -> Result<FollowedHistory, AgentError> {
-        // Use the suspicion only once. If it were kept, it would wrongly invalidate a later history.
+        // Clear `suspected` on reading it. If it were kept, it would wrongly invalidate a later history.
         let suspected = self.parts.suspected.swap(0, Ordering::SeqCst);
         let found = identify(self.config, known.map(|it| &it.server), probe).await?;
         let mut history = known.cloned().unwrap_or_else(|| History {
@@ -61,7 +61,7 @@ impl HistoryCheck<'_> {
         });
         let end = self.tail.resume_lsn;
         history.adopt_incarnation(end);
-        // The survivor of a cluster has its own change log, but another node may have read further.
+        // A single node that remains of a cluster has its own change log, but a former member may have read further.
         let is_all_known =
             self.parts.spec.durability == Durability::Log && self.delivered.unfinished.is_none();
         let matched = history.compare(&found, self.delivered.position.max(end), is_all_known);

@@ -161,13 +161,16 @@ pub trait AgentHost: Debug + Send + Sync {
         Ok(false)
     }
 
-    /// Returns how far other nodes may have delivered the source. Without `has_log`, the result includes this node. It must be
-    /// at least as recent as the agent's epoch.
+    /// Returns the position up to which other nodes may have delivered the source's changes.
+    ///
+    /// If this node has no change log (`has_log` is false), the bound covers this node too. The result must be at least
+    /// as recent as the agent's epoch.
     fn delivery_bound(&self, _has_log: bool) -> DeliveryBound {
         DeliveryBound::default()
     }
 
-    /// Commits what this node does with the slot, unless that is already committed or the host cannot store it.
+    /// Records in the cluster state that this node is reading the slot, or has stopped. Does nothing if that is already
+    /// recorded or the host cannot store it.
     ///
     /// # Errors
     ///

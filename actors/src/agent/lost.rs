@@ -177,8 +177,8 @@ impl Lost {
         Self::new(&codes::SLOT_MISSING, "slot_dropped", detail)
     }
 
-    /// The change log already ends with an open gap. The entry that closes it repeats its reason and
-    /// its detail.
+    /// Returns the loss for an open gap that the change log already ends with. The entry that closes the gap repeats
+    /// its reason and its detail.
     pub(super) fn already_declared(declared: Option<Gap>) -> Self {
         let detail = "the change log ends with a gap".to_owned();
         let unknown = Self::new(&codes::POSITION_AHEAD, "declared_before", detail);
@@ -192,8 +192,10 @@ impl Lost {
         }
     }
 
-    /// The cluster state has an open gap, and this node's change log gets a gap with the same reason.
-    /// `last` is the gap that this change log ends with. Only a change log stores a gap's detail.
+    /// Returns the loss for a gap that is open in the cluster state, so that this node's change log gets a gap with the
+    /// same reason.
+    ///
+    /// The detail comes from `last`, the gap that this change log ends with, because the cluster state stores none.
     pub(super) fn open_in_cluster(gap: &cluster::Gap, last: Option<&Gap>) -> Self {
         let cluster::Gap { from, reason, .. } = gap;
         let same = last.filter(|it| it.to.is_none() && it.reason == reason.as_str());

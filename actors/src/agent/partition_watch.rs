@@ -43,7 +43,7 @@ pub(super) struct PartitionWatch {
 #[derive(Debug)]
 struct Poll {
     entries: Entries,
-    /// The number of handovers so far, if the WAL reader was keeping up.
+    /// The WAL reader's handover count at this poll. `None` unless the WAL reader was in use and keeping up.
     wal_reader: Option<u64>,
 }
 

@@ -32,7 +32,7 @@ pub(super) struct PipelineParts {
     /// The position of a transaction that the server has and the change log lacks, which suggests a
     /// different history. 0 means none.
     pub(super) suspected: AtomicU64,
-    /// The watch state of the source's tables.
+    /// The state that the table poller keeps between comparisons of the source's tables.
     pub(super) tables: Mutex<TableWatch>,
     pub(super) partitions: PartitionWatch,
     pub(super) undecodable: Mutex<Undecodable>,

@@ -92,7 +92,7 @@ pub(super) async fn run(parts: &Arc<PipelineParts>) -> Result<(), AgentError> {
             Err(lost::protect_source(parts, &started.config, &publisher, forecast).await)
         }
         Err(error) if error.is_undecodable() => {
-            // Whatever the change log lacks would be skipped together with that transaction.
+            // Flush first. Changes missing from the change log would be skipped along with the undecodable transaction.
             publisher.flush().await?;
             Err(error)
         }

@@ -235,7 +235,7 @@ async fn probe_server(
         });
     }
     watched.tables_fingerprint = tables.as_ref().map(|it| Arc::clone(&it.value));
-    // The checks of the slots and publications must not depend on this diagnosis.
+    // Finding the oldest transaction is only diagnostic, so a failure must not fail the whole probe.
     match oldest.probe(&mut connection).await {
         Ok(found) => watched.oldest_transaction = found.map(Arc::new),
         Err(error) => debug!(%error, "cannot find the server's oldest transaction"),

@@ -9,10 +9,11 @@ use tracing::warn;
 use super::{parts::PipelineParts, spec::Durability};
 use crate::postgres::catalog::SlotState;
 
-/// A stopping agent waits this long for a quorum, which is gone when the whole cluster stops.
+/// How long a stopping agent waits to record its stop. That needs a quorum, which is lost when the whole cluster stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Records that this node reads `slot`. The positions are the ends of the server's WAL at the takeover and now.
+/// Records in the cluster state that this node reads `slot`. `connected_at` is the end of the server's WAL at the
+/// takeover, and `server_end` is its current end.
 pub(super) async fn record_active(
     parts: &PipelineParts,
     slot: Option<&SlotState>,

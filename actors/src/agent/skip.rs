@@ -15,8 +15,9 @@ use crate::postgres::{
     undecodable::StuckSlot,
 };
 
-/// Returns the loss if a transaction was skipped, and updates the slot in `probe`. `captured` is the
-/// end of the change log.
+/// Advances the slot past an undecodable transaction if the gap is accepted, and updates the slot in `probe`.
+///
+/// Returns the loss if a transaction was skipped. `captured` is the end of the change log.
 ///
 /// After a crash before the gap is declared, the next takeover finds the slot ahead of the change log.
 pub(super) async fn skip_undecodable(

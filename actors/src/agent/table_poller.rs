@@ -62,7 +62,7 @@ pub(super) struct TablePoller {
     /// The fingerprint and the table selection of the last completed comparison.
     compared: Option<(Arc<str>, CaptureSpec)>,
     schedule: ComparisonSchedule,
-    /// The origin of the schedule's times.
+    /// The instant from which the times passed to `schedule` are measured.
     created: Instant,
 }
 
@@ -82,7 +82,8 @@ impl TablePoller {
     pub(super) async fn run(mut self, mut marks: watch::Receiver<Option<Arc<str>>>) {
         while marks.changed().await.is_ok() {
             let mark = marks.borrow_and_update().clone();
-            // Without a fingerprint, the probe has failed. If that lasts, a comparison finds the cause for the warning.
+            // No fingerprint means that the probe failed. If failures persist, compare anyway, so that the warning can
+            // report the cause.
             if mark.is_none() {
                 let now = self.created.elapsed();
                 self.schedule.record_failure(now);
@@ -243,7 +244,8 @@ impl TablePoller {
         Ok(Some((coverage, outcome)))
     }
 
-    /// Reports in the stream that it lacks the earlier rows of `tables`. After an error, the next comparison reports them again.
+    /// Notifies consumers, through the stream, that the earlier rows of `tables` are not in it. After an error, the
+    /// next comparison reports the tables again.
     async fn report_stale(
         &self,
         connection: &mut Connection,

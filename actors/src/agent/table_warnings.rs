@@ -113,7 +113,7 @@ fn renamed(publication: &str, names_back: Option<&str>) -> Option<Diagnostic> {
     })
 }
 
-/// Returns the warning for partitions that only replicas still have in their parent.
+/// Returns the warning for partitions whose detach has not finished. Replicas still treat them as part of the parent.
 fn unfinished(detaches: &[(String, String)]) -> Option<Diagnostic> {
     let names = abbreviated_list(detaches.iter().map(|(partition, _)| partition.clone()))?;
     let statements = detaches.iter().take(NAMED_MAX);
@@ -129,7 +129,8 @@ fn unfinished(detaches: &[(String, String)]) -> Option<Diagnostic> {
     })
 }
 
-/// Returns the warning for partitions that are captured under the name of a table with another key.
+/// Returns the warning for partitions that are captured under an ancestor's name, but whose replica identity differs
+/// from that ancestor's key.
 fn partition_identities(
     coverage: &Coverage,
     mismatched: &[(String, TableName)],
@@ -155,7 +156,8 @@ fn partition_identities(
     })
 }
 
-/// Returns the warning for those of `tables` that are captured. Their keys have a generated column.
+/// Returns the warning for captured tables whose key has a generated column. `tables` lists the tables with such a key,
+/// captured or not.
 pub(super) fn generated_keys(coverage: &Coverage, tables: &[TableName]) -> Option<Diagnostic> {
     let captured = coverage.captured.iter().map(|it| &it.table);
     let names = captured

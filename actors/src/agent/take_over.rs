@@ -212,7 +212,8 @@ impl TakeOver<'_> {
         })
     }
 
-    /// Fails if the publication is missing for a reason that has lost no changes.
+    /// Checks that a missing publication was dropped during capture, which loses changes. Fails if the cause is the
+    /// configuration instead: the source is new, or the slot belongs to another database.
     fn check_publication_was_dropped(
         &self,
         probe: &SourceProbe,
@@ -225,7 +226,7 @@ impl TakeOver<'_> {
             );
             return Err(PgError::check(&codes::PUBLICATION_MISSING, what));
         }
-        // After a rename, the publication is still in the slot's database.
+        // After a database rename, the publication still exists, but in the database that has the slot.
         let mut slot = probe.slot.iter();
         slot.try_for_each(|it| it.check_database(self.config.database()))
     }
@@ -559,7 +560,7 @@ impl TakeOver<'_> {
         if let Some(origin) = reset {
             self.tail = self.publisher.reset(origin).await?;
         }
-        // Declare first, so that the position is not attested as consumed before consumers have the gap.
+        // Declare undone transactions first, so that the position is not attested before consumers have the gap.
         self.declare_undone().await?;
         let previous = self.tail.last;
         let origin = Origin {

@@ -30,7 +30,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The session is closed after this time without a probe.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 
-/// Holds the time and the reader position of the last probe.
+/// Queries the end of the server's WAL when the reader appears to lag. `when` and `at` are the time and the reader's
+/// position at the last probe.
 pub(super) struct BacklogProbe {
     when: Instant,
     at: Lsn,

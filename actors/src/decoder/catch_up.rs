@@ -208,7 +208,8 @@ impl SlotReader {
         Ok(ModeExit::SwitchMode)
     }
 
-    /// `reason` is the reader's status for the time when it is not polling.
+    /// Reads the slot in chunks until the mode changes or the reader is drained. `reason` is shown in the reader's
+    /// status while it is not polling.
     async fn copy_chunks(
         &mut self,
         copies: &mut SlotCopies,

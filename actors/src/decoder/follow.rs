@@ -276,7 +276,7 @@ impl SlotReader {
         Ok(())
     }
 
-    /// Processes a keepalive whose `server_end` is still a server LSN.
+    /// Processes a keepalive. Its `server_end` is a server LSN, not yet converted to a change log position.
     async fn process_keepalive(&mut self, received: Keepalive) -> Result<(), AgentError> {
         let end = self.history.position_of_end(received.server_end);
         self.decoder.deliver(ReadUpTo(end));

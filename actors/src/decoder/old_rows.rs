@@ -34,7 +34,8 @@ pub(super) struct Source<'a> {
     pub(super) config: &'a Config,
     pub(super) slot: &'a str,
     pub(super) form: RequestedFormat,
-    /// This reader is the synchronous standby. Commits wait for it, so it must not wait for them.
+    /// Whether this reader is the synchronous standby. Commits then wait for the reader, so it must not wait for them
+    /// to become visible.
     pub(super) is_awaited: bool,
     pub(super) guard: &'a CacheGuard,
 }
@@ -50,8 +51,8 @@ pub(super) enum Completion {
 #[derive(Debug, Default)]
 pub(crate) struct OldRows {
     defaults: BTreeMap<u32, Defaults>,
-    /// `defaults` is valid for commits before this position. For later commits it is valid until a
-    /// partition is described again.
+    /// `defaults` is valid for commits before this position. For later commits it is valid until the server sends
+    /// another relation message for a partition.
     read_at: Lsn,
     description_count: u64,
     cursor: Option<OldRowCursor>,

@@ -10,7 +10,8 @@ use crate::postgres::{
     catalog::{self, RestartState},
 };
 
-/// A marker slot waits for open transactions, and changes are delayed meanwhile.
+/// Timeout for creating a marker slot, a temporary slot that forces a running-transactions record. Its creation waits
+/// for open transactions, and changes are delayed meanwhile.
 const MARKER_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Back-off after a marker slot has failed. It doubles, because each failure is an error in the

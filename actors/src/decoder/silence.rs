@@ -17,10 +17,11 @@ use crate::agent::{
     status::{AgentStatus, Diagnostic},
 };
 
-/// Silence is counted in ticks, so that a stall of this process is not blamed on the walsender.
+/// Number of ticks without a message that raises the warning. Counting ticks instead of time keeps a stall of this
+/// process from being blamed on the walsender.
 const SILENT_TICKS_MAX: u32 = 5;
 
-/// The bounds of a tick, which otherwise is the agent's probe interval.
+/// The tick interval is the agent's probe interval, clamped to these bounds.
 const TICK_MIN: Duration = Duration::from_secs(1);
 const TICK_MAX: Duration = Duration::from_secs(3);
 

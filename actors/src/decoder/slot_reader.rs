@@ -155,7 +155,7 @@ pub(crate) struct SlotReader {
     /// again.
     pub(crate) started_at: Lsn,
     pub(crate) walsender: Option<PreparedWalsender>,
-    /// Whether the server may be waiting for a position that we cannot confirm.
+    /// Schedules the check for a server whose shutdown waits for a position that we cannot confirm.
     pub(crate) probe: Probe,
 }
 
@@ -279,8 +279,8 @@ impl SlotReader {
         })
     }
 
-    /// Disconnects from a server that is shutting down and waits for a position that consumers hold
-    /// back. Otherwise the server would wait for its full `wal_sender_timeout`.
+    /// Disconnects if the server is shutting down and is waiting for us to confirm a position that consumers have not
+    /// reached. Otherwise the server would wait for its full `wal_sender_timeout`.
     ///
     /// Such a server sends keepalives that request a reply. They trigger this check of whether it
     /// still accepts connections.
@@ -392,15 +392,17 @@ impl SlotReader {
         });
     }
 
-    /// The WAL reader is preferred to polling, because it costs the source less. Commits that wait
-    /// for pgcapture need a walsender.
+    /// Returns whether the slot may be polled with short COPY calls.
+    ///
+    /// The WAL reader is preferred, because it costs the source less. Polling is not possible while commits wait for
+    /// pgcapture, because that needs a walsender.
     pub(super) fn may_poll(&self) -> bool {
         self.spec.limits.polls_slot
             && (self.choice.was_wal_reader_unsuitable() || self.wal_reader_blocker().is_some())
             && *self.sync.borrow() != SyncRole::Acknowledge
     }
 
-    /// Reports the server's positions to the status and to the choice of the mode.
+    /// Updates the status with the server's positions, and records the measurements that decide the read mode.
     pub(super) fn measure(&mut self, server: catalog::RestartState) {
         self.report(self.history.position_of_end(server.flush_lsn));
         let at = self.read_position();
@@ -412,8 +414,10 @@ impl SlotReader {
         );
     }
 
-    /// Caps the WAL that waits for the next advance of the slot. That WAL must never be the reason why
-    /// the slot reaches the retained WAL limit.
+    /// Limits `wanted`, the WAL that may accumulate between two advances of the slot, to a fraction of the retained WAL
+    /// limit.
+    ///
+    /// A deferred advance must never be the reason why the slot reaches that limit.
     pub(super) fn retained_bytes_max(&self, wanted: u64) -> u64 {
         match self.status.borrow().wal_forecast.limit_bytes {
             0 => wanted,
@@ -515,7 +519,7 @@ impl SlotReader {
         Ok(())
     }
 
-    /// Fetches the keys of all such tables at once, so that the next table needs no query.
+    /// Fetches the keys of all tables with `REPLICA IDENTITY FULL` at once, so that the next such table needs no query.
     async fn fetch_keys(&mut self, relation: u32) -> Result<(), PgError> {
         let lookup = async {
             let mut control = Connection::connect(&self.config, Replication::Off).await?;
@@ -542,7 +546,7 @@ pub(super) async fn is_shutting_down(config: &Config) -> bool {
     let config = config.clone().allowing_read_only();
     match Connection::connect(&config, Replication::Off).await {
         Ok(_) => false,
-        // This is the error of the last host, which is tried only if the server is not available.
+        // Only the last host's error is returned. With several hosts, it means that our server was unavailable.
         Err(PgError::WrongServerRole { .. }) => config.hosts().len() > 1,
         Err(error) => error.has_sqlstate("57P03") || matches!(error, PgError::Connect { .. }),
     }

@@ -296,7 +296,7 @@ impl SlotReader {
             return Ok(());
         };
         self.mark_read_up_to(passed).await?;
-        // Otherwise WAL without captured changes would count as a backlog until the next read.
+        // Report again, or WAL without captured changes would count as a backlog until the next read.
         self.report(Lsn::ZERO);
         let limit = reading.sampler.at_boundary(passed, &mut stream.reader);
         // Do not wake the keeper. It polls on a timer.

@@ -103,7 +103,8 @@ impl SlotReader {
         Ok(())
     }
 
-    /// Translates and decodes one message of a `pglogical_output` slot. That plugin caches names too.
+    /// Translates and decodes one message of a `pglogical_output` slot. Like pgoutput, that plugin caches names, so the
+    /// cache guard observes its messages too.
     async fn decode_translated(&mut self, row: SlotRow<'_>) -> Result<(), AgentError> {
         let mut translated = std::mem::take(&mut self.translated);
         if let Some(pglogical) = &mut self.pglogical {

@@ -250,7 +250,8 @@ impl DumpControllerHandle {
         self.set_cool_down(&subscription, Duration::ZERO).await
     }
 
-    /// `before` is the cluster state from before the dump was planned.
+    /// Creates a planned dump in the cluster state, and cancels it if the source has switched over since `before`, the
+    /// cluster state from before the planning.
     async fn propose_new(
         &self,
         dump: NewDump,
@@ -260,7 +261,7 @@ impl DumpControllerHandle {
         self.end_cool_down(&dump).await?;
         let (source, dump) = (dump.source.clone(), Box::new(dump));
         match self.propose(DumpCommand::Create { dump, rule }).await? {
-            // An open dump prevents a switchover, so this one happened during the planning.
+            // An unfinished dump prevents a switchover, so the switchover happened during the planning.
             CommandResponse::DumpCreated(id)
                 if switched_to(&self.hub.state(), &source) != switched_to(before, &source) =>
             {
@@ -321,7 +322,8 @@ fn switched_to(state: &State, source: &str) -> Option<Lsn> {
     Some(state.sources.get(source)?.cutover_point.as_ref()?.to)
 }
 
-/// Page numbers are valid in only one database. A failed dump does not prevent a switchover, so it must not continue after one.
+/// Rejects a dump that was planned before a switchover, because its page numbers are valid only in the former database.
+/// This can happen to a failed dump, which does not prevent a switchover.
 fn check_same_database(state: &State, id: DumpId) -> Result<(), DumpError> {
     let is_outdated = state.dumps.get(&id).is_some_and(|dump| {
         switched_to(state, &dump.source).is_some_and(|to| dump.needs_former_database(to))

@@ -114,7 +114,8 @@ fn without_problems(found: ResolvedTables) -> Result<Vec<ResolvedTable>, DumpErr
     Err(first)
 }
 
-/// Plans each table, removing its page ranges from `by_hand`.
+/// Plans each table. `by_hand` holds the explicitly requested page ranges by table name. Used entries are removed from
+/// it.
 fn plan(
     tables: Vec<ResolvedTable>,
     by_hand: &mut BTreeMap<String, Vec<PageRange>>,
@@ -154,7 +155,7 @@ fn check(table: &TableName, ranges: &[PageRange], end: Option<u32>) -> Result<()
             );
             return Err(rejected(&codes::dump::PAGES_BACKWARDS, what));
         }
-        // Allow the first page of an empty table, which is about to get one.
+        // Allow page 0 of an empty table, because the first insert creates that page.
         if let Some(end) = end.filter(|end| pages.first >= (*end).max(1)) {
             let what = format!(
                 "pages {pages} are beyond the end of {table}, which has {end} pages, numbered \

@@ -6,7 +6,7 @@ use tokio::sync::mpsc;
 use super::{DumpError, RangeRetryPolicy, RowBatch, RowEvent};
 use crate::memory::{MemoryBudget, RangeQuota, attach};
 
-/// The memory of one range on one node.
+/// The memory accounting of one dump range: the node's budget, and the range's quota for large rows.
 #[derive(Clone, Debug)]
 pub struct RangeMemory {
     budget: MemoryBudget,
@@ -24,8 +24,8 @@ impl RangeMemory {
 /// Counts `batch` against `memory` and queues it for the session. Returns when the next batch may be
 /// read, or with `false` if the session no longer receives rows or the range has failed.
 ///
-/// If the batch is large or memory is short, that is only once the session has taken it. A range
-/// never waits for the budget itself: its session holds back the last row until the next arrives.
+/// If the batch is large or memory is short, this returns only once the session has taken the batch. It never waits for
+/// the budget, which could deadlock: the session holds the newest row until the next one arrives.
 pub async fn send_rows(
     session: &mpsc::Sender<RowEvent>,
     mut batch: RowBatch,

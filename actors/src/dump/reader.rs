@@ -88,7 +88,7 @@ pub struct ResolvedTables {
 }
 
 impl ResolvedTables {
-    /// `replica` is the logical replica that has these tables, if any.
+    /// Returns the tables as a `Lookup`. `replica` names the logical replica on which they were found, if any.
     pub(super) fn lookup<'a>(&'a self, replica: Option<&'a str>) -> Lookup<'a> {
         let heaps = self.tables.iter().map(|it| FoundHeap {
             heap: &it.heap,
@@ -101,12 +101,12 @@ impl ResolvedTables {
     }
 }
 
-/// A heap that can be read.
+/// A physical table that can be read, such as one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResolvedTable {
     pub heap: Heap,
     pub layout: TableLayout,
-    /// Whether the stream may lack values of a row that moves during the dump.
+    /// Whether a final sweep must look for rows that moved during the dump, because the stream may lack their values.
     pub needs_sweep: bool,
     /// Determines whether, and by which key, logical replicas can split the read of this heap.
     pub sharing: Sharing,

@@ -28,7 +28,7 @@ const GATEWAY_MAILBOX: usize = 256;
 /// Mailbox capacity of a session, which receives only the command to end.
 const SESSION_MAILBOX: usize = 2;
 
-/// This many sessions are admitted even if memory is full, because something else has filled it.
+/// This many sessions are admitted even if memory is full, because so few sessions cannot be the cause.
 const SESSIONS_ALWAYS_ADMITTED: usize = 100;
 
 /// Delay before restarting a gateway that panicked.

@@ -32,7 +32,7 @@ use crate::cursors::SubscriptionId;
 
 /// Computes the annotations of one session.
 pub(super) struct Annotator {
-    // Boxed, so that they add nothing to the tasks of other sessions.
+    // Both fields are boxed, so that they do not enlarge the tasks of sessions without these options.
     schemas: Option<Box<Schemas>>,
     marks: Option<Box<Marks>>,
 }
@@ -147,12 +147,12 @@ impl Schemas {
     async fn additions(&mut self, rows: &Rows) -> Result<Vec<Addition>, CaptureError> {
         match rows {
             Rows::Redelivered(_) => self.tracker.rewind(),
-            // The range may be read again because the consumer rejected its first row.
+            // Repeat the schema at the start of each range: the consumer may have rejected the row that carried it.
             Rows::Dump(rows) if rows.rows_before == 0 => self.tracker.repeat(&rows.origin.table),
             Rows::Dump(_) | Rows::Part(_) => {}
         }
         let payloads = rows.payloads();
-        // A gap may hide statements, so the tracked schemas are outdated after it.
+        // A gap may hide DDL statements, so the tracked schemas are outdated after it.
         let mut gap = payloads
             .iter()
             .rposition(|it| it.first() == Some(&EntryKind::Gap.tag()));

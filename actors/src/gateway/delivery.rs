@@ -30,7 +30,7 @@ use crate::dump::{DumpError, RangeRetryPolicy, RowBatch, RowEvent};
 #[derive(Debug)]
 pub(super) struct RangeOrigin {
     pub(super) dump: DumpId,
-    /// The name on the rows.
+    /// The table name that the delivered rows carry.
     pub(super) table: TableName,
     /// The snapshot's position.
     pub(super) at: Lsn,

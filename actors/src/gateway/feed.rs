@@ -214,7 +214,7 @@ impl Feed {
 
 /// Shares the batch's memory, or copies the delivered entries if they are only a small part of it.
 fn body(bytes: Bytes, mut slots: Vec<Slot>, kept_bytes: usize, memory: &MemoryBudget) -> BatchBody {
-    // A small part would otherwise keep the slots of a whole batch.
+    // Free unused capacity, or a small part would keep a `slots` vector sized for the whole batch.
     if slots.len() < slots.capacity() / 2 {
         slots.shrink_to_fit();
     }

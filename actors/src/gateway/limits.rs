@@ -15,10 +15,10 @@ const SHARE_BYTES_MAX: usize = 16 << 20;
 /// once.
 const SENDING_BYTES_MAX: usize = 32 << 20;
 
-/// Copies that one session holds at a time: one being built, two queued, and two in the connection.
+/// Number of send buffers that one session holds at a time: one being built, two queued, and two in the connection.
 const COPIES: usize = 5;
 
-/// Minimum size of a copy, unless there is less to send. Below it, the per-message overhead
+/// Minimum bytes copied into one send buffer, unless there is less to send. Below it, the per-message overhead
 /// outweighs the cost of the bytes.
 const COPY_BYTES_MIN: usize = 4 * 1024;
 
@@ -49,7 +49,7 @@ pub struct GatewayLimits {
     pub ack_timeout: Option<Duration>,
     /// How long a draining session waits for the acknowledgements of delivered messages.
     pub drain_grace: Duration,
-    /// The node's memory budget. A small one lowers `in_flight_bytes_max` and the size of copies.
+    /// The node's memory budget. A small budget lowers `in_flight_bytes_max` and the size of the send buffers.
     pub memory: MemoryBudget,
 }
 

@@ -108,7 +108,7 @@ impl LocalSession {
         self.requests.send(request).await.map_err(|_| SessionEnded)
     }
 
-    /// Has a dump range read again.
+    /// Requeues a dump range, so that it is read and delivered again.
     ///
     /// # Errors
     ///

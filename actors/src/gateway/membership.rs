@@ -45,7 +45,7 @@ pub(super) struct Membership {
     pub(super) subscription: Arc<SharedSubscription>,
     pub(super) hub: Arc<Hub>,
     session: SessionId,
-    /// Replaces the session's share of the node's memory.
+    /// If set, the limit on unacknowledged bytes that applies instead of the session's share of the node's memory.
     pub(super) window_bytes: Option<usize>,
     _connected: Connected,
 }
@@ -85,7 +85,7 @@ impl Membership {
         if let Some(membership) = Self::enter(subscription, hub, options, terms, None)? {
             return Ok(membership);
         }
-        // Meanwhile, no session can leave the subscription and no other session can open it.
+        // While we hold `opening`, no other session can open the subscription, and it has none that could leave.
         let known = subscription.with(|state| state.tracker.closed_cursor().cloned());
         let mut cursor = match known {
             Some(cursor) => cursor,
@@ -344,8 +344,8 @@ struct OpenDeadline {
     timeout: Duration,
 }
 
-/// Waits while the connected sessions exclude a new one. The caller must hold the `opening` lock, so
-/// that no other session joins afterwards.
+/// Waits until the connected sessions have left, if they or the new session need the subscription exclusively. The
+/// caller must hold the `opening` lock, so that no other session joins afterwards.
 async fn until_admitted(
     subscription: &SharedSubscription,
     terms: SessionLimits,

@@ -47,7 +47,7 @@ struct Lookup {
 pub(super) struct OldestPending(Mutex<BTreeMap<SubscriptionId, Lookup>>);
 
 impl OldestPending {
-    /// Completes the status from the cache.
+    /// Fills in the lag, `pending_since` and `is_overtaken` of `status` from the cached lookup, if there is one.
     pub(super) fn fill(&self, status: &mut SubscriptionStatus) {
         if let Some(lookup) = self.cached(status) {
             status.lag = status.lag.or(lookup.commit_time.map(age));
@@ -56,7 +56,8 @@ impl OldestPending {
         }
     }
 
-    /// Completes the statuses, and reads the change logs if necessary. `logs` is keyed by stream.
+    /// Like `fill` for several statuses, but reads the change logs if the cache has no current result. `logs` is keyed
+    /// by stream.
     pub(super) async fn look_up(
         &self,
         statuses: &mut [SubscriptionStatus],
@@ -133,7 +134,7 @@ async fn read(log: &Arc<dyn ChangeLog>, low_watermark: Checkpoint) -> Result<Loo
 async fn first_time(mut reader: Box<dyn LogReader>) -> Result<Option<PgTime>, LogError> {
     while let Some(batch) = reader.try_next().await? {
         if batch.entry_count > 0 && batch.commit_time != PgTime(0) {
-            // Reading can start after a Begin. A Commit at the very start ends a transaction that is done.
+            // Reading may start after a Begin, so use Commits too. A leading Commit has no pending change before it.
             let mut entries = batch.iter().map_while(Result::ok).enumerate();
             let first = entries.find_map(|(number, it)| {
                 begin_commit_time(&it).or_else(|| end_commit_time(&it).filter(|_| number > 0))

@@ -20,7 +20,7 @@ pub(super) struct Presence(Arc<Mutex<BTreeMap<SubscriptionId, Record>>>);
 struct Record {
     session_count: usize,
     sessions_without_gaps: usize,
-    /// The end of the last session, and its option `Gaps`.
+    /// The time at which the last session ended, and whether it had set the option `Gaps`.
     ended: (PgTime, bool),
 }
 

@@ -80,7 +80,7 @@ impl Handler<StreamOpened<'_>> for GatewaySession {
         let membership = opened.membership.as_ref();
         let subscription = membership.map(|it| it.subscription.id.clone());
         let membership = membership.map(Arc::downgrade).unwrap_or_default();
-        // Without credit, a session keeps the rows that it has read ahead.
+        // A session holds rows if they are unacknowledged, or were read ahead and the consumer has no credit.
         let holds_rows = move || {
             flow.upgrade().is_some_and(|flow| flow.credit() == 0)
                 || membership.upgrade().is_some_and(|it| it.unacked() > 0)

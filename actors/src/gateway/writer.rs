@@ -27,10 +27,11 @@ use crate::memory::MemoryBudget;
 /// Typical number of bytes that precede a dump row's fields. Used to reserve buffer space up front.
 const DUMP_LEAD_BYTES: usize = 16;
 
-/// Rows of this size are never copied in advance.
+/// Rows of at least this size are shared with the change log's batch, and copied only as the consumer reads them.
 const SHARED_ROW_BYTES_MIN: usize = 256 * 1024;
 
-/// A larger chunk is passed on in slices, because the transport never gives bytes back.
+/// A larger chunk is passed to the transport in slices, because an eviction cannot free bytes that the transport has
+/// taken.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 
 /// Bytes for the transport: gRPC frames of `CaptureMessage`. A large frame may continue in the next
@@ -45,7 +46,7 @@ pub struct Chunk {
 /// Complete frames that wait for the transport.
 #[derive(Debug)]
 pub(super) struct Frames {
-    /// Encoded bytes and shared rows, in order. None is empty.
+    /// Encoded bytes and shared rows, in order. No piece is empty.
     pub(super) pieces: VecDeque<Bytes>,
     pub(super) message_count: usize,
     /// If set, the transport gets copies of at most this size, so that the rest can be dropped at
@@ -189,7 +190,7 @@ impl FrameWriter {
         self.out.buffer = BytesMut::new();
     }
 
-    /// Changes of `copy_bytes` or more are shared instead of copied.
+    /// Encodes `rows` into frames. Changes of at least `copy_bytes` bytes are shared instead of copied.
     pub(super) fn write(
         &mut self,
         rows: &Rows,
@@ -244,7 +245,7 @@ impl FrameWriter {
         self.out.finish_piece();
         self.out.shared_rows = VecDeque::new();
         if is_sliced {
-            // The rest of the buffer would keep its whole allocation in memory.
+            // Drop the buffer, because its unused remainder would keep the whole large allocation in memory.
             self.release_buffer();
         }
         Frames {

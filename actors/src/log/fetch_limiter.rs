@@ -13,7 +13,7 @@ pub const PIECE_BYTES: usize = 1 << 20;
 /// Concurrent fetches from one change log. Each may exceed its reservation by one row.
 const FETCHES_MAX: u32 = 3;
 
-/// Until it ends, a fetch holds its rows both as received and as decoded.
+/// Copies of each row that a fetch holds until it ends: one as received, and one decoded.
 const COPIES: usize = 2;
 
 /// Admits the fetches from one change log.
@@ -49,7 +49,7 @@ impl FetchLimiter {
                 .permits
                 .acquire_many(if is_known { 1 } else { FETCHES_MAX })
                 .await;
-            // The fetches before this one may have found much larger rows.
+            // Earlier fetches may have found much larger rows during the wait. If so, loop and reserve more.
             if self.expected_bytes() <= 2 * bytes {
                 return Fetch {
                     limiter: self,
@@ -60,7 +60,8 @@ impl FetchLimiter {
         }
     }
 
-    /// Records the size of a piece, or of a batch that was read without a fetch.
+    /// Updates the expected size of a fetch from the size of a fetched piece, or of a batch that was read without a
+    /// fetch.
     pub(super) fn record(&self, bytes: usize) {
         let recent = (self.expected_bytes() / 16 * 15).max(bytes);
         self.recent_bytes.store(recent, Ordering::Relaxed);

@@ -38,7 +38,7 @@ impl Gate {
         })
     }
 
-    /// Returns the position at which the gate is closed, for a reader that obeys it itself.
+    /// Watches the position at which the gate is closed, for a reader that stops there itself instead of using `wrap`.
     #[must_use]
     pub fn limit(&self) -> watch::Receiver<Option<Lsn>> {
         self.limit.subscribe()

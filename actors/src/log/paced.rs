@@ -1,4 +1,5 @@
-//! A view of a change log whose readers take turns at large rows, for readers that copy each row.
+//! A view of a change log that limits how many large rows its readers hold at once. It is for readers that copy each
+//! row. A reader's *turn* is its memory permit for one large batch.
 //!
 //! A reader that must wait for its turn drops the row, and reads it again afterwards. Any number of
 //! readers can therefore wait without holding memory.
@@ -13,11 +14,12 @@ use tokio::time::timeout;
 use super::{ChangeLog, LogError, LogReader, Start, view::View};
 use crate::memory::{ConversionPermit, Converter, MemoryBudget, attach};
 
-/// How long a reader keeps a row for which there seemed to be room. Another reader may have been faster.
+/// How long a reader keeps a large row while it waits for a permit that looked available. Another reader may have taken
+/// the memory first.
 const KEEP_MAX: Duration = Duration::from_millis(50);
 
-/// Returns a view that passes on a large batch only when `memory` has room for its copies. The room
-/// is free again when the batch is dropped.
+/// Returns a view that passes on a large batch only once `memory` has room for the copies that `converter` makes. The
+/// memory is released when the batch is dropped.
 #[must_use]
 pub fn paced(
     log: Arc<dyn ChangeLog>,
@@ -59,13 +61,13 @@ struct Turn {
 
 enum Row {
     Kept(Batch),
-    /// The reader is before the dropped batch, which ended with this entry.
+    /// The batch was dropped, and the reader will read it again. Holds the checkpoint of its last entry.
     Dropped(Checkpoint),
 }
 
 impl Pacing {
-    /// Waits for `permit`. Unless it is granted at once, `batch` is dropped. So is `reader`, which may
-    /// share the batch's buffer.
+    /// Waits for `permit`. If it is not granted promptly, drops `batch` and also `reader`, which may share the batch's
+    /// buffer, and opens a new reader at `position` after the wait.
     async fn take_turn(
         self,
         reader: Box<dyn LogReader>,
@@ -75,7 +77,7 @@ impl Pacing {
         mut permit: ConversionPermit,
     ) -> Result<Turn, LogError> {
         let is_kept = if position == Start::Latest {
-            // A new reader would start after the batch.
+            // Keep the batch: a reader reopened at `Start::Latest` would skip it.
             (&mut permit).await;
             true
         } else {
@@ -102,7 +104,7 @@ struct PacedReader {
     reader: Option<Box<dyn LogReader>>,
     /// Where a new reader would continue after the batches that were returned.
     position: Start,
-    /// Stored here, so that a dropped call loses nothing.
+    /// The pending wait for a permit. It is stored here, so that a cancelled call loses nothing.
     turn: Option<BoxFuture<'static, Result<Turn, LogError>>>,
     /// The permit for a batch that is being read again, and that batch's last entry.
     granted: Option<(ConversionPermit, Checkpoint)>,
@@ -118,7 +120,8 @@ impl PacedReader {
         }
     }
 
-    /// Returns a batch that needs no further turn. Otherwise starts to wait for one.
+    /// Returns the batch if it needs no permit or already has one. Otherwise starts the wait for a permit and returns
+    /// `None`.
     fn accept(&mut self, batch: Batch) -> Option<Batch> {
         let Some((_, last)) = batch.span else {
             return Some(batch);

@@ -210,8 +210,8 @@ impl PulsarLog {
     /// Releases the topic of a source that was removed or moved. The messages and the consumers'
     /// subscriptions are kept.
     pub async fn release_topic(&self) -> Result<(), LogError> {
-        // Stop the holder only on success. After a failure, the source may be added again and use
-        // this change log.
+        // Stop the subscription manager only on success. After a failure, the source may be added again and use this
+        // change log.
         let mut holder = self.holder.lock().await;
         if !self.shared.options.is_followed {
             let service = &self.shared.service;

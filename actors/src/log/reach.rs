@@ -59,7 +59,7 @@ pub async fn has_all_before(
                 seen = entry.checkpoint;
                 match entry.kind {
                     _ if seen <= read => {}
-                    // The changes that a gap stands for may precede the limit.
+                    // The changes that are missing in a gap may have committed before `limit`.
                     EntryKind::Gap => return Ok(false),
                     _ if seen.lsn >= limit => return Ok(true),
                     EntryKind::KeepAlive | EntryKind::Begin | EntryKind::Commit => {}

@@ -65,7 +65,7 @@ impl<K: Eq + Hash, T: Send + Sync + 'static> SharedReads<K, T> {
         let read = known.unwrap_or_else(|| {
             if reads.len() == reads.capacity() {
                 reads.retain(|_, read| read.upgrade().is_some());
-                // Leave room for as many again, so that the scan's cost is amortized.
+                // Reserve twice the remaining size, so that the cost of `retain` is amortized.
                 let count = reads.len();
                 reads.reserve(count);
             }

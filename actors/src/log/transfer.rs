@@ -111,8 +111,8 @@ async fn resume_after(target: &mut dyn LogWriter, after: Checkpoint) -> Result<T
     step(target.reset(origin)).await
 }
 
-/// Returns a cursor at which `source` can be read but `target` cannot, regardless of what is
-/// appended to `target`.
+/// Returns a committed position that is readable in `source` but not in `target`, and that appending to `target` cannot
+/// make readable.
 pub async fn stranded_cursor(
     source: &dyn ChangeLog,
     target: &dyn ChangeLog,

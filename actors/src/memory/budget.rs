@@ -149,7 +149,8 @@ impl MemoryBudget {
             .is_some_and(|since| since.elapsed() >= EXCESS_TOLERATED)
     }
 
-    /// Counts `bytes` without waiting, until the result and all its slices are dropped.
+    /// Charges the buffer's length to the budget, even if that exceeds the limit. The charge is released when the
+    /// returned buffer and all its slices are dropped.
     #[must_use]
     pub fn track(&self, bytes: Bytes) -> Bytes {
         if bytes.is_empty() {
@@ -256,7 +257,8 @@ impl MemoryBudget {
                 bytes: waiter.bytes,
                 is_admitted: true,
             };
-            // If the waiter has just left, this releases the reservation, which takes the lock.
+            // If the waiter has left, this drops the reservation. That takes the `waiters` lock, so do not hold it
+            // here.
             drop(waiter.grant.send(reservation));
         }
     }
@@ -281,7 +283,7 @@ impl MemoryBudget {
         Some(next)
     }
 
-    /// Ignores poisoning: the queue is changed by single calls.
+    /// Ignores poisoning: each change to the queue is a single call, so a panic leaves it consistent.
     fn waiters(&self) -> MutexGuard<'_, VecDeque<Waiter>> {
         let waiters = self.0.waiters.lock();
         waiters.unwrap_or_else(PoisonError::into_inner)
@@ -294,7 +296,7 @@ async fn read_in_turn<T>(turns: &Semaphore, read: impl Future<Output = T>) -> T 
     if let Ok(found) = tokio::time::timeout(WAIT_TOLERATED, &mut read).await {
         return found;
     }
-    // Its change log is unavailable, which must not hold up the reads of other ones.
+    // A read this slow means that its change log is unavailable. Release the permit, so that other reads can run.
     drop(permit);
     read.await
 }
@@ -330,7 +332,7 @@ impl Drop for Reservation {
     }
 }
 
-/// One tail cache's equal share of the memory for all of them.
+/// One tail cache's share of the memory that is divided equally among all tail caches.
 #[derive(Debug)]
 pub(crate) struct CacheShare(MemoryBudget);
 
@@ -346,7 +348,7 @@ impl Drop for CacheShare {
     }
 }
 
-/// Keeps `guard` until the result and all its slices are dropped.
+/// Wraps `bytes` so that `guard` lives until the returned buffer and all its slices are dropped.
 pub(crate) fn attach(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
     Bytes::from_owner(Guarded {
         bytes,
@@ -375,7 +377,7 @@ mod tests {
     use super::*;
     use crate::memory::Converter;
 
-    /// Reads may use 900 of these bytes.
+    /// A limit of 1,600 bytes, of which reads may use 900.
     const LIMIT: MemoryLimit = MemoryLimit(1_600);
 
     #[test]

@@ -1,7 +1,7 @@
 //! Divides the memory for capture among the sources that a node reads.
 //!
-//! Each source gets an equal share for its buffers. Sources take turns at large rows, and never wait
-//! for a consumer.
+//! Each source gets an equal share for its buffers. To hold a large row, a source needs a *turn*, which is a permit
+//! from a pool that all sources share. Sources never wait for a consumer.
 
 use std::{
     collections::BTreeMap,
@@ -65,7 +65,7 @@ impl Captures {
         CaptureShare(Arc::new(Source(Arc::clone(self))))
     }
 
-    /// Passes on the turns of blocked sources. See [`MemoryLimit::revokes_turn`].
+    /// Revokes the turns of blocked sources, so that waiting sources can proceed. See [`MemoryLimit::revokes_turn`].
     pub(super) fn revoke_turns(&self, resident: usize) {
         let mut turns = self.turns();
         let all: Vec<_> = turns.values().map(Holder::state).collect();
@@ -103,13 +103,13 @@ impl Captures {
         }
     }
 
-    /// Ignores poisoning: the map is changed by single calls.
+    /// Ignores poisoning: each change to the map is a single call, so a panic leaves it consistent.
     fn turns(&self) -> MutexGuard<'_, BTreeMap<u64, Holder>> {
         self.turns.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// One source's share of the memory for capture. The source counts until the last clone is dropped.
+/// One source's share of the memory for capture. The source is counted in the division until the last clone is dropped.
 /// The default has no limit.
 #[derive(Clone, Debug)]
 pub struct CaptureShare(Arc<Source>);
@@ -201,7 +201,7 @@ mod tests {
     const MIB: usize = 1 << 20;
     const WAIT: Duration = Duration::from_secs(5);
 
-    /// 16 MiB of large rows fit.
+    /// Returns a pool with room for 16 MiB of large rows.
     fn captures() -> Arc<Captures> {
         Arc::new(Captures::new(MemoryLimit(192 * MIB)))
     }

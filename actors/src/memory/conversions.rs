@@ -1,8 +1,9 @@
-//! Makes sinks and logical replicas take turns at large rows, of which each makes several copies.
+//! Limits how many large rows sinks and logical replicas (*converters*) process at once, because each makes several
+//! copies of a row. *Room* is the memory set aside for these rows.
 //!
-//! A converter whose target is slow or locked is evicted when others wait, and starts again from its
-//! position. Converters that were evicted recently share half of the room, so they cannot stop the rest.
-//! A row that exceeds the other half waits for them only if the measured memory has no room for it.
+//! A converter whose target is slow or locked is evicted when others wait, and restarts from its position. Recently
+//! evicted converters share half of the room, so they cannot block the others. A row that is larger than the other half
+//! waits for those converters only if the process's resident size leaves no space for the row.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +25,8 @@ use crate::supervise::{Task, TaskKind, spawn};
 /// How long an evicted converter has to drop its rows, before its room is reused regardless.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Evictions are forgotten after this time, plus [`HISTORY_TURNS`] times the allowance they led to.
+/// A converter's evictions are forgotten after this time, plus [`HISTORY_TURNS`] times the duration for which it may
+/// now hold a large row.
 const HISTORY_RETENTION: Duration = Duration::from_mins(10);
 const HISTORY_TURNS: u32 = 8;
 
@@ -32,7 +34,7 @@ const HISTORY_TURNS: u32 = 8;
 #[derive(Clone, Debug, Default)]
 pub struct Converter {
     name: String,
-    /// Whether it makes about twice as many copies of a row as others, and needs twice the room.
+    /// Whether the converter makes about twice as many copies of a row as others, and so needs twice the memory.
     pub(crate) is_heavy: bool,
     evictions: watch::Sender<()>,
 }
@@ -59,13 +61,13 @@ async fn next_eviction(mut evictions: watch::Receiver<()>) {
     }
 }
 
-/// The large rows that one node converts.
+/// Admits the large rows that the converters of one node process.
 #[derive(Debug)]
 pub(crate) struct Conversions {
     limit: MemoryLimit,
     pub(super) recent_rows: RecentRows,
     all: Room,
-    /// Converters with recent evictions need room here too.
+    /// A second limit, half as large as `all`. A recently evicted converter must acquire both.
     slow: Room,
     /// The measured resident size of the process.
     resident: watch::Sender<usize>,
@@ -103,7 +105,8 @@ impl Room {
         self.semaphore.available_permits() >= units.min(self.units) as usize
     }
 
-    /// Never returns `None`, because the semaphore is never closed.
+    /// Waits for `units` of room, or for all of it if that is less. Never returns `None`, because the semaphore is
+    /// never closed.
     async fn enter(&self, units: u32) -> Option<SemaphorePermit<'_>> {
         let units = units.min(self.units);
         if let Ok(permit) = self.semaphore.try_acquire_many(units) {
@@ -136,7 +139,7 @@ impl Conversions {
         self.resident.send_replace(bytes);
     }
 
-    /// Queues for the conversion of a batch of `bytes`. Returns `None` for a batch that is not large.
+    /// Requests a permit to convert a batch of `bytes`. Returns `None` if the batch is too small to need one.
     pub(crate) fn permit(
         self: &Arc<Self>,
         bytes: usize,
@@ -194,10 +197,10 @@ impl Conversions {
         sleep(RELEASE_TIMEOUT).await;
     }
 
-    /// Enters with a row that exceeds half of the room, and takes only that half. Waits until the whole
-    /// row would fit, or until memory is plentiful.
+    /// Admits a row that is larger than half of the room, but takes only half. Waits until the whole row would fit, or
+    /// until the resident size leaves enough memory for it.
     async fn enter_beside_slow(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
-        // Only a later measurement includes the rows that were admitted just now.
+        // Wait for the next measurement, because the current one may not include rows that were just admitted.
         let mut resident = self.resident.subscribe();
         let is_plentiful = async {
             while resident.changed().await.is_ok()
@@ -223,7 +226,7 @@ impl Conversions {
     }
 }
 
-/// Completes when a large batch may be converted. Keep it until the batch is written.
+/// A future that completes when a large batch may be converted. Keep the permit until the batch is written.
 #[derive(Debug)]
 pub struct ConversionPermit {
     had_room: bool,

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::cursors::SubscriptionId;
 
-/// How long the evictions of a subscription extend the time that it may stall.
+/// How long a subscription's evictions are remembered. Recent evictions extend the time that its sessions may stall.
 const HISTORY_RETENTION: Duration = Duration::from_mins(10);
 
 /// A session that can be made to release its memory.
@@ -24,7 +24,7 @@ pub(crate) trait Evictable: Debug + Send + Sync {
     /// for its consumer.
     fn stalled_for(&self) -> Option<Duration>;
 
-    /// Returns `None` for a peek.
+    /// Returns the session's subscription, or `None` for a peek.
     fn subscription(&self) -> Option<&SubscriptionId>;
 
     /// See [`Stalled::is_local`].
@@ -42,7 +42,7 @@ pub(super) struct Evictor {
 
 #[derive(Debug, Default)]
 struct History {
-    /// The `round` of [`choose_evictions`].
+    /// The number of consecutive checks that found memory short. Passed to [`choose_evictions`].
     round: u32,
     /// The number of recent evictions of each subscription, and the time of the last one.
     evictions: BTreeMap<SubscriptionId, (u32, Instant)>,
@@ -53,7 +53,7 @@ impl Evictor {
         let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
         if sessions.len() == sessions.capacity() {
             sessions.retain(|session| session.strong_count() > 0);
-            // Leave room for as many again, so that the scan's cost is amortized.
+            // Reserve twice the remaining size, so that the cost of `retain` is amortized.
             let count = sessions.len();
             sessions.reserve(count);
         }

@@ -12,7 +12,7 @@ use pgcapture_engine::memory::MemoryLimit;
 
 use super::recent_rows::RecentRows;
 
-/// The large rows of one node's dump ranges.
+/// Tracks the memory that one node's dump ranges have been granted for large rows.
 #[derive(Debug)]
 pub(crate) struct LargeRows {
     limit: MemoryLimit,
@@ -56,7 +56,8 @@ impl LargeRows {
     }
 }
 
-/// The size up to which one dump range may read rows. It is released when the last clone is dropped.
+/// The largest row size that one dump range has been granted memory for. The grant is released when the last clone is
+/// dropped.
 #[derive(Clone, Debug)]
 pub struct RangeQuota(Arc<Quota>);
 
@@ -67,8 +68,10 @@ struct Quota {
 }
 
 impl RangeQuota {
-    /// Raises the quota to `bytes` if there is room. Otherwise the range must be given up. It cannot
-    /// wait, because the ranges that have the room may be waiting for it to be delivered first.
+    /// Raises the quota to `bytes` if there is room.
+    ///
+    /// After `false`, the caller must give up the range. Waiting could deadlock, because the ranges that hold the
+    /// memory may be waiting for this range to be delivered first.
     pub(crate) fn admit(&self, bytes: usize) -> bool {
         let Quota { rows, bytes: own } = &*self.0;
         rows.recent_rows.record(rows.limit, bytes);

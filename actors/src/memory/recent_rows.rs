@@ -11,7 +11,7 @@ pub(super) struct RecentRows {
 }
 
 impl RecentRows {
-    /// Records a row of any size.
+    /// Records the current time if a row of `bytes` counts as large.
     pub(super) fn record(&self, limit: MemoryLimit, bytes: usize) {
         if bytes > limit.large_batch() {
             *self.last_large() = Some(Instant::now());

@@ -67,7 +67,7 @@ impl Listening {
             frame(b'Z', "I"),
         ];
         to_client.write_all(&login.concat()).await.unwrap();
-        // The login asks for its process ID, and the stream for its publications. Each gets one text column.
+        // The client queries its backend's process ID and then its publications. Each reply has one text column.
         for value in ["7", "p"] {
             assert_eq!(from_client.read_u8().await.unwrap(), b'Q');
             let query = read_body(&mut from_client).await;

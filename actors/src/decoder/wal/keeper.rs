@@ -111,7 +111,7 @@ impl Keeper {
                 target,
                 wal_limit,
                 is_behind: control.is_behind,
-                // A sample is compared with the slot exactly at its start.
+                // Do not replace the slot while a sample is pending: the comparison needs it at the sample's start.
                 may_replace: self.may_replace
                     && sample.is_none()
                     && self.host.supports_slot_replacement(),
@@ -128,7 +128,8 @@ impl Keeper {
         Ok(self.slot.release().await.map_err(WalError::Pg)?)
     }
 
-    /// Makes the move that is due. `started` is the origin of the pace's times.
+    /// Advances or replaces the slot if `pace` decides that this is due. Times passed to `pace` are measured from
+    /// `started`.
     async fn move_slot(
         &mut self,
         pace: &mut AdvancePace,

@@ -69,7 +69,7 @@ async fn resolve_table_again(
     let mut targets: Vec<ReadTarget> =
         targets::of_source(state, &dump.source, &dump.consumer, first.as_deref()).map_err(
             |error| match error {
-                // A dump source may be added again, so the dump waits.
+                // Retry instead of failing, because an operator may add a dump source again.
                 TargetError::NoReplica(error) => DumpError {
                     retry_policy: RangeRetryPolicy::Retry,
                     ..error

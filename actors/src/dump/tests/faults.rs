@@ -419,7 +419,7 @@ async fn a_waiting_session_is_woken_once_a_redefined_dump_source_is_ready_again(
     on_local_set(async {
         let node = Node::start(8, &["r1"]).await;
         node.create().await;
-        // The controller sees only the result of both commands, as it does after a switchover.
+        // Remove and add the dump source without yielding. As in a switchover, the controller sees only the end result.
         let name = "r1".to_owned();
         let removed = node.consensus.apply(Command::RemoveReplica { name });
         removed.unwrap();

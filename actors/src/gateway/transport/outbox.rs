@@ -38,9 +38,9 @@ pub(in crate::gateway) struct Outbox {
 struct State {
     /// `None` once the outbox is closed, which ends the session.
     queue: Option<mpsc::Receiver<Frames>>,
-    /// The frames of which the transport has taken a part.
+    /// The remainder of the frames that the transport has started to take.
     started: Option<Frames>,
-    /// The permit that a consumer inside the node waits for, before it gets a copy of `started`.
+    /// The pending memory permit for a large row. An in-process consumer gets `started` only once it is granted.
     permit: Option<ConversionPermit>,
     /// The permit for the last large chunk, until the consumer takes it.
     granted: Option<ConversionPermit>,
@@ -204,7 +204,7 @@ impl Evictable for Outbox {
         if holds_rows || has_queued || state.started.is_some() {
             return Some(state.last_progress.elapsed());
         }
-        // Otherwise a session that was idle could appear stalled the moment it takes a row.
+        // Reset the timer while idle, or the session would appear stalled as soon as it takes a row.
         state.last_progress = Instant::now();
         None
     }

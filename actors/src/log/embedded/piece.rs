@@ -57,9 +57,11 @@ pub(super) struct Piece {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct PieceKey {
     pub(super) offset: u64,
-    /// A start time must be applied to single blocks, so the piece omits the earlier transactions.
+    /// The reader's start time, if it is still skipping earlier transactions. It must be applied before blocks are
+    /// merged, so the piece itself omits those transactions.
     pub(super) skip_before: Option<PgTime>,
-    /// The budget that the read waits for. Other readers must not wait with it.
+    /// The memory budget that the read waits for, if any. It is part of the key, so that other readers do not share
+    /// that wait.
     pub(super) throttle: Option<BudgetId>,
 }
 
@@ -82,7 +84,7 @@ enum ReadOutcome {
 
 impl PieceRequest {
     pub(super) async fn run(self, memory: MemoryBudget) -> Result<Piece, LogError> {
-        // Merging small blocks copies them once.
+        // Reserve twice the piece size, because merging small blocks copies them once.
         let mut bytes = 2 * self.bytes_max as usize + BLOCK_MEMORY_BYTES;
         loop {
             let reservation = if self.key.throttle.is_some() {
@@ -195,7 +197,7 @@ impl PieceRequest {
     }
 }
 
-/// Returns what is wrong with a block that should be complete, but at which a chunk stopped.
+/// Converts the reason why a chunk stopped into the block's defect, for a block that should have been complete.
 const fn fault(stop: Stop) -> BadBlock {
     match stop {
         Stop::Bad(bad) => bad,

@@ -104,8 +104,10 @@ impl EmbeddedReader {
         }
     }
 
-    /// Reads from the tail cache. A reader keeps cached batches in memory after the cache has
-    /// evicted them, so a throttled reader queues for the files instead while memory is exhausted.
+    /// Reads from the tail cache.
+    ///
+    /// Returns `None` for a throttled reader while memory is exhausted, so that it reads the files and waits for
+    /// memory. It would otherwise keep batches alive after the cache has evicted them.
     fn cached(&self) -> Option<(Vec<Batch>, u64)> {
         if self
             .throttle

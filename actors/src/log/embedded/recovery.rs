@@ -248,9 +248,9 @@ pub(super) fn advance(tail: &mut Tail, block: &BlockHeader) {
 /// A summary of the data after the last valid block.
 #[derive(Debug, Default)]
 struct TrailingData {
-    /// The highest durable offset recorded by a block header in that data.
+    /// The highest durable offset recorded by any block header after the last valid block.
     attested: u64,
-    /// Whether that data contains non-zero bytes.
+    /// Whether any byte after the last valid block is non-zero.
     is_dirty: bool,
 }
 

@@ -64,7 +64,7 @@ pub(super) struct Active {
     marked: u64,
     /// The time at which this segment became active.
     began: Instant,
-    /// Bytes written since then, before compression.
+    /// Bytes written since the segment became active, before compression.
     received: u64,
 }
 
@@ -348,8 +348,8 @@ impl Active {
         self.marked >= self.end
     }
 
-    /// Records in the segment's mark that its last group is durable. The mark needs no sync,
-    /// because it only adds information.
+    /// Writes the segment's durability mark, which records that the last group of blocks is durable. The mark needs no
+    /// sync, because it only adds information.
     pub(super) fn mark(&mut self) -> Result<(), LogError> {
         if !self.is_marked() {
             let written = self.file.write_all_at(&encode_mark(self.end), MARK_AT);

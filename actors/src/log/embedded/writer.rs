@@ -124,7 +124,7 @@ impl Writer {
             if retention_checked_at.elapsed() >= RETENTION_INTERVAL {
                 retention_checked_at = Instant::now();
                 self.retain(false);
-                // The share shrinks when other change logs are opened.
+                // This tail cache's share of the node's memory shrinks when other change logs are opened.
                 self.shared.cache().shrink_to(self.cache_share.bytes());
             }
             if closing {

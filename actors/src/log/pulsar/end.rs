@@ -28,7 +28,7 @@ pub(super) struct End {
     pub(super) last_removed: Option<(Checkpoint, PgTime)>,
     /// The last entry of the data topic.
     pub(super) entry_id: Option<EntryId>,
-    /// Whether that entry is a chunk of a row.
+    /// Whether the last entry of the data topic is a chunk of a large row.
     pub(super) is_chunk: bool,
     /// The ledger id and the summary of the last entry that contains changes.
     pub(super) summary: Option<(u64, EntrySummary)>,

@@ -22,7 +22,7 @@ use super::{
 pub struct TopicInfo {
     /// The last change log entry. `None` if the topic is empty or does not exist yet.
     pub last: Option<Checkpoint>,
-    /// The epoch of that entry. Zero if another owner wrote it.
+    /// The epoch of the last change log entry. Zero if another owner wrote the entry.
     pub epoch: Epoch,
     pub exists: bool,
     /// The topic's policies. `None` if no admin API is configured, or if it denied the request.

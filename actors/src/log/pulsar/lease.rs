@@ -26,7 +26,7 @@ use super::{
 /// a time, so a single rejection proves nothing.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Number of `Holder` rounds for which a lease is kept after its last session. During this time the
+/// Number of `SubscriptionManager` sync rounds for which a lease is kept after its last session. During this time the
 /// committed position is saved, and every other gateway notices the lease.
 const IDLE_ROUNDS_MAX: u32 = 1;
 

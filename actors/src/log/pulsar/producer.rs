@@ -202,7 +202,7 @@ impl Producer {
             let Some(receipt) = command.send_receipt else {
                 continue;
             };
-            // This ledger id is the only sign that the broker has dropped a message as a duplicate.
+            // A ledger id of `u64::MAX` is the only sign that the broker has dropped a message as a duplicate.
             let id = receipt.message_id.unwrap_or_default();
             if id.ledger_id == u64::MAX {
                 return Err(PulsarError::Protocol {

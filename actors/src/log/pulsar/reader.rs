@@ -62,7 +62,7 @@ pub(super) enum Filled {
 pub(super) struct Position {
     passed: Option<Checkpoint>,
     accepts_any_start: bool,
-    /// The time to seek to, while any start is accepted.
+    /// The requested start time. It applies only while `accepts_any_start` is set.
     start_time: Option<PgTime>,
 }
 

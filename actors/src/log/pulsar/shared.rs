@@ -80,7 +80,7 @@ pub(super) struct State {
     /// The last entry according to the state topic when it was read. The Go implementation may have
     /// written more since.
     saved_last: Option<Checkpoint>,
-    /// The broker has removed messages that the Go implementation wrote before this time.
+    /// If the broker has removed messages of the Go implementation, an upper bound on their commit times.
     removed_before: Option<PgTime>,
     ledgers: LedgerEnds,
     /// Subscriptions that another gateway has served since this one last did.

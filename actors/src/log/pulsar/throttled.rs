@@ -71,7 +71,7 @@ impl Fetcher {
         }
         let (rest, mut end) = reader.into_rest();
         batches.extend(rest);
-        // A failed read may have passed entries that it did not return.
+        // End after the last returned entry, because a failed read may have advanced past further entries.
         if let Some((_, last)) = batches.iter().rev().find_map(|batch| batch.span) {
             end = Position::after(last);
         }
@@ -109,7 +109,8 @@ impl ThrottledReader {
         }
     }
 
-    /// A reader with a cursor does not wait for memory.
+    /// Returns whether rows are small and memory is not exhausted. Only then may this reader keep a cursor, because a
+    /// reader with a cursor does not wait for memory.
     fn may_have_cursor(&self) -> bool {
         let large = self.memory.limit().large_batch().max(2 * PIECE_BYTES);
         self.fetcher.limiter.expected_bytes() <= large && !self.memory.is_exhausted()

@@ -229,8 +229,8 @@ impl FillingReader {
         while let Some(missing_range) = self.holders.first_missing_range(None, after, last) {
             let parts = batch.clone().split(missing_range.until);
             let (whole, rest) = parts.map_err(|error| damaged(&error))?;
-            // The range may be missing only from another node's change log. This change log then
-            // has an entry at exactly that position only by coincidence.
+            // Skip the range unless this change log has an entry at its end. It may be missing only from another node's
+            // change log.
             if rest
                 .span
                 .is_none_or(|(first, _)| first != missing_range.until)
