@@ -241,7 +241,7 @@ impl Attempt<'_> {
         Start::After(self.writer.position.checkpoint)
     }
 
-    /// Rolls back if the change log ends inside the open transaction, and returns whether it has.
+    /// Rolls back if the change log ends inside the open transaction. Returns whether it rolled back.
     async fn hold_back_incomplete(&mut self) -> Result<bool, ApplyError> {
         let options = self.writer.options;
         let complete_before = options.log.tail().borrow().resume_lsn;
@@ -333,7 +333,7 @@ impl Attempt<'_> {
             }
             EntryKind::Logical => {
                 let message = LogicalMessage::decode(entry.inner()?).map_err(|_| MalformedBatch)?;
-                // pgcapture's own messages are always transactional.
+                // Ignore messages outside a transaction: pgcapture's own messages are always transactional.
                 if self.open_transaction.is_some() {
                     Box::pin(self.handle_message(at, &message)).await?;
                 }

@@ -64,7 +64,7 @@ pub enum ApplyError {
     /// A change conflicts with the target database.
     #[error("{0}")]
     Conflict(Box<Conflict>),
-    /// Other sinks or logical replicas need the memory that a large row takes.
+    /// The applier had to drop a large row, because other sinks or logical replicas needed the memory.
     #[error(
         "the database was slow to accept a large row, and other replicas or sinks needed the memory"
     )]

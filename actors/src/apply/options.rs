@@ -58,7 +58,7 @@ pub struct ApplyOptions {
     pub upstream: Option<Arc<dyn Upstream>>,
     /// The tables that `log` was restricted to. Empty means all tables.
     pub tables: Vec<TablePattern>,
-    /// An eviction of this converter ends the running attempt.
+    /// Identifies the applier to the node's memory budget. If the budget evicts it, the running attempt ends.
     pub converter: Converter,
 }
 

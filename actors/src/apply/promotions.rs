@@ -35,7 +35,7 @@ impl Writer<'_> {
             let recorded = effects.and_then(|it| it.superusers.clone());
             let on_source = match (recorded, &self.options.upstream) {
                 (Some(recorded), Some(_)) => recorded,
-                // Earlier releases and the Go program's extension do not record them.
+                // Earlier releases and the Go program's extension do not record the source's superusers.
                 (None, Some(upstream)) if !untrusted.is_empty() => {
                     superusers::names(&mut upstream.connect().await?).await?
                 }

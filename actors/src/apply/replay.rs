@@ -175,7 +175,7 @@ impl Writer<'_> {
             Box::pin(stand_ins.before_ddl(&mut self.session, tag, statement.effects)).await?;
             self.refresh_stand_ins().await?;
         }
-        // A schema that seems to be missing may exist under a new name.
+        // Create no schemas during a concurrent schema rename: one that seems missing may exist under a new name.
         let may_lack_schemas = !self.options.has_owners
             && !self.concurrent_renames(statement).any(Rename::is_of_schema);
         let effects = statement.effects.filter(|_| may_lack_schemas);
@@ -316,7 +316,7 @@ impl Writer<'_> {
         self.check(statement, replayed, undone).await
     }
 
-    /// Changes `attempt` for the last fallback in `tried`, and removes that fallback if it can be repeated.
+    /// Applies the last fallback in `tried` to `attempt`. A fallback that may be used again is removed from `tried`.
     async fn prepare_fallback(
         &mut self,
         statement: &Statement<'_>,
@@ -673,7 +673,7 @@ impl Writer<'_> {
         let differences = loop {
             let found = self.session.facts(&effects.objects).await?;
             let differences = effects.compare(&found, self.options.is_full_copy());
-            // The facts also contain names.
+            // The facts contain object names, so a concurrent rename can explain a difference.
             if differences.missing.is_empty() || !self.undo_rename(statement, undone).await? {
                 break differences;
             }

@@ -225,8 +225,8 @@ impl Schema {
                 self.prefilled
                     .insert((made.schema, made.table), Prefilled::Replaced);
             } else if !statement.tag.ends_with(" EXTENSION") {
-                // A function called by the statement wrote these rows, and it also wrote rows on
-                // the source.
+                // A function called by the statement wrote these rows. The function also wrote rows on
+                // the source, so copy the table again.
                 let (schema, table) = (made.schema, made.table);
                 writer.mark_stale(&TableName { schema, table }).await?;
             }

@@ -143,8 +143,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Returns whether a report is meant for this source. Around a switch of the source's publication,
-    /// it may name the other one.
+    /// Returns whether a stale-table report is meant for this source. While the source switches
+    /// publications, the report may name the old or the new publication.
     async fn concerns(&self, stale: &StaleTable) -> Result<bool, Abort> {
         let Some(upstream) = &self.options.upstream else {
             return Ok(true);

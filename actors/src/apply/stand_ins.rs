@@ -28,7 +28,7 @@ pub(super) struct StandIns<'a> {
     options: &'a ApplyOptions,
     started_at: Instant,
     pub(super) schedule: Schedule,
-    /// Caches a positive answer of [`Session::has_handed_over`].
+    /// Whether the replicated objects are known to belong to stand-ins. Caches [`Session::has_handed_over`].
     has_handed_over: bool,
 }
 
@@ -53,14 +53,16 @@ impl<'a> StandIns<'a> {
         };
         let mut stand_ins = Self::new(options);
         session.prepare_handovers().await?;
-        // After a handover, an error is better than running DDL with more rights.
+        // Fall back to the replica's own role only if no objects were given to stand-ins yet. After
+        // that, an error is better than running DDL with more rights.
         if stand_ins.needs_handover(session).await? {
             if let Some(obstacle) = session.stand_in_obstacle().await? {
                 let (log, code) = (options.id.as_str(), NO_STAND_INS.code);
                 warn!(log, code, "{obstacle}");
                 return Ok(None);
             }
-            // A superuser's session instead transfers each such table before it writes it, which needs no source.
+            // A superuser's session skips this and needs no source: it transfers each table with code
+            // before writing it.
             if !session.is_superuser() && session.owns_table_with_code().await? {
                 let mut source = upstream.connect().await?;
                 session.hand_over(&options.id, &mut source).await?;
@@ -97,7 +99,7 @@ impl<'a> StandIns<'a> {
         {
             let mut source = upstream.connect().await?;
             session.hand_over(&self.options.id, &mut source).await?;
-            // The source may have renamed or dropped these since.
+            // The handover matches by name, so it misses altered tables that the source has since renamed or dropped.
             let tables = effects.map(|it| altered_tables(tag, it));
             session
                 .transfer_to_replay_role(&tables.unwrap_or_default())
@@ -109,8 +111,8 @@ impl<'a> StandIns<'a> {
         Ok(())
     }
 
-    /// Compares the stand-ins with the source if that is due. Returns whether it has, which invalidates the session's
-    /// guards and prepared statements.
+    /// Compares the stand-ins with the source's roles if a comparison is due, and returns whether it
+    /// ran. A comparison invalidates the session's guards and prepared statements.
     ///
     /// The replica must be able to apply its remaining changes while the source is down, so the stand-ins then stay as
     /// they are.

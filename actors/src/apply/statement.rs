@@ -44,11 +44,12 @@ pub(super) struct Attempt {
     pub(super) context: Context,
     /// Set if the source's roles have stand-ins on the replica.
     pub(super) setup: Option<Setup>,
-    /// The stand-in that gets the new objects if the replica's role runs the statement in its place.
+    /// The author's stand-in, if the replica's role runs the statement instead. It becomes the owner of
+    /// the new objects.
     pub(super) heir: Option<String>,
-    /// The names to check before the statement runs; see [`Effects::shadowing`].
+    /// Unqualified names that must resolve as on the source, checked before the statement; see [`Effects::shadowing`].
     pub(super) shadowing: Option<String>,
-    /// The objects that must exist afterwards; see [`Effects::uses`].
+    /// The objects that the statement's definitions depend on. They must exist afterwards; see [`Effects::uses`].
     pub(super) uses: Option<serde_json::Value>,
     /// For a statement on all triggers of a table: the facts that the source has recorded.
     pub(super) trigger_facts: Option<Vec<String>>,
@@ -56,13 +57,14 @@ pub(super) struct Attempt {
     pub(super) empties_stale: bool,
     /// Tables to mark as stale before the statement runs.
     pub(super) marks_stale: Vec<TableName>,
-    /// Whether to run the statement outside the context that its code could not leave.
+    /// Whether to run the statement with `SET ROLE`, instead of in a `SECURITY DEFINER` function that
+    /// locks in the role.
     pub(super) is_unrestricted: bool,
-    /// The type that the author owns while the statement runs.
+    /// A domain or enum whose ownership is given to the author only while the statement runs.
     pub(super) lent_type: Option<Object>,
 }
 
-/// `schemas` are created first if the replica lacks them.
+/// Builds the first attempt to run `statement`. `schemas` are created first if the replica lacks them.
 pub(super) fn first_attempt(
     statement: &Statement<'_>,
     circumstances: &FallbackContext<'_>,
@@ -74,7 +76,8 @@ pub(super) fn first_attempt(
     }
     let (mut sql, mut context) = (statement.sql.to_owned(), statement.context.clone());
     let exact = statement.effects.and_then(|it| it.exact.as_ref());
-    // An exact grant names objects that only a replica with the whole schema has.
+    // `exact` is an equivalent statement with explicit object names. For a `GRANT` or `REVOKE`, only a
+    // replica with the whole schema has all of those objects.
     let has_objects = matches!(statement.tag, "ALTER TABLE" | "CREATE INDEX")
         || circumstances.has_owners && circumstances.can_copy;
     if let Some(exact) = exact.filter(|_| has_objects) {

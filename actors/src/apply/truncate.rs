@@ -54,9 +54,9 @@ pub(super) async fn apply_truncate(
         .collect();
     let tables: Vec<_> = tables.iter().collect();
     writer.session.run(SAVEPOINT);
-    // The source truncated every table that references these tables, but lists only the published
-    // ones. Use `CASCADE` only on a complete copy, where the referencing tables are known to come
-    // from the source. Elsewhere the empty ones were added above.
+    // The source truncated every table that references these tables, but lists only the published ones.
+    // Use `CASCADE` only on a complete copy, where the referencing tables are known to come from the
+    // source. On other replicas, the list already includes the empty referencing tables.
     let cascade = if writer.options.is_full_copy() {
         " CASCADE"
     } else {

@@ -202,7 +202,8 @@ impl<'a> Writer<'a> {
                 .session
                 .describe_for_writing(schema, name, uses_defaults);
             let table = Box::pin(table).await?;
-            // The table's code must run with its owner's current privileges. A comparison invalidates the guard.
+            // The table's code must run with its owner's current privileges, so refresh the stand-ins.
+            // A refresh invalidates the table's guard, so the loop then describes the table again.
             let has_code = table.as_ref().is_some_and(|it| it.guard.is_some());
             if let Some(stand_ins) = self.stand_ins.as_mut().filter(|_| has_code) {
                 stand_ins.schedule.before_code();
@@ -214,8 +215,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Compares the stand-ins with the source if that is due, and returns whether it has. The session must have no pending
-    /// results.
+    /// Compares the stand-ins with the source's roles if a comparison is due, and returns whether it
+    /// ran. The session must have no pending results.
     pub(super) async fn refresh_stand_ins(&mut self) -> Result<bool, PgError> {
         let Some(stand_ins) = &mut self.stand_ins else {
             return Ok(false);
@@ -396,7 +397,7 @@ impl<'a> Writer<'a> {
         self.handle_conflict(at, "DDL", String::new(), found).await
     }
 
-    /// Handles the report that a publication has missed DDL, unless it is that of another source.
+    /// Treats a report of missed DDL as a conflict, unless the report names another source's publication.
     pub(super) async fn handle_missed_ddl(
         &mut self,
         at: Checkpoint,

@@ -208,7 +208,8 @@ impl Config {
         self
     }
 
-    /// Like [`Self::on_primary`], but a single host may be a standby, so that the caller can explain that.
+    /// Like [`Self::on_primary`], but accepts a standby if there is only one host, so that the caller
+    /// can report that the host is a standby.
     #[must_use]
     pub fn skipping_standbys(self) -> Self {
         if self.hosts.len() > 1 {

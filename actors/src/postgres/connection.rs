@@ -95,14 +95,15 @@ impl Connection {
         Err(last)
     }
 
-    /// Takes the lock by which the next owner of a job finds this session.
+    /// Takes an advisory lock on the job and its epoch, so that the job's next owner can find and
+    /// terminate this session.
     async fn mark(mut self, owner: Option<SessionOwner>) -> Result<Self, PgError> {
         let Some(SessionOwner { job, epoch }) = owner else {
             return Ok(self);
         };
         let lock = format!("SELECT pg_catalog.pg_try_advisory_lock_shared({job}, {epoch})");
         match self.batch_execute(&lock).await {
-            // An administrator may have revoked the function. The job itself does not need it.
+            // An administrator may have revoked `EXECUTE` on the lock function. The job works without the lock.
             Err(error) if error.is_insufficient_privilege() => {
                 tracing::warn!(
                     %error,
@@ -266,7 +267,8 @@ impl Connection {
         self.wire.is_unix
     }
 
-    /// PostgreSQL 14 and later report this at login, but a proxy may not forward it.
+    /// Returns whether the server is a standby. PostgreSQL 14 and later report this at login, but a
+    /// proxy may not forward it.
     pub(in crate::postgres) async fn is_standby(&mut self) -> Result<bool, PgError> {
         if let Some(is_standby) = self.session.is_standby {
             return Ok(is_standby);
@@ -477,13 +479,13 @@ impl Endpoint<'_> {
         };
         let mut connection = logged_in.map_err(|error| self.login_error(error))?;
         *version = Some(connection.server_version());
-        // Neither of these runs SQL.
+        // A pooler's console and a physical walsender run no SQL, so their settings cannot be checked.
         if config.is_console || replication == Replication::Physical {
             return Ok(connection);
         }
         let required = settings::required(config);
         let (pid, differing) = connection.compare_settings(required).await?;
-        // A pooler invents the process ID that it reports at login, but so do some other proxies.
+        // A pooler reports a made-up process ID at login. Some other proxies do too, so a mismatch needs more tests.
         let is_direct = pid == connection.session.backend_pid;
         connection.session.backend_pid = pid;
         if !is_direct && !exclusive::is_dedicated(&mut connection.wire).await? {

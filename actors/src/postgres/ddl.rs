@@ -256,7 +256,8 @@ pub async fn can_create_extension(connection: &mut Connection) -> Result<bool, P
     if !connection.query_value::<bool>(available, &[]).await? {
         return Ok(false);
     }
-    // Recent builds record NULL for every statement unless they are preloaded. Their `current_query()` is NULL here.
+    // Recent builds of the extension record NULL for every statement unless they are preloaded. Such a
+    // build is recognized by `current_query()` returning NULL.
     let works = format!(
         "{CREATE_EXTENSION}; SELECT pgcapture.current_query() IS NOT NULL OR concat(\
          current_setting('session_preload_libraries'), current_setting('shared_preload_libraries')) ~ 'pgcapture'"
@@ -518,9 +519,11 @@ pub fn report_stale_sql(tables: &[TableName], publication: &str) -> String {
     )
 }
 
-/// Returns a token for a table's current membership in a publication. The token changes if the
-/// table is removed and added again, or detached and attached again, or the publication's options change. Returns `None` if pgcapture's event triggers capture its DDL,
-/// or if the table is not a member.
+/// Returns a token for a table's current membership in a publication.
+///
+/// The token changes if the table is removed and added again, if it is detached and attached again, or
+/// if the publication's options change. Returns `None` if pgcapture's event triggers capture the
+/// publication's DDL, or if the table is not a member.
 pub async fn unwatched_membership(
     connection: &mut Connection,
     publication: &str,

@@ -203,7 +203,8 @@ impl PgError {
 const DECODING_ROUTINES: [&str; 3] = ["RelidByRelfilen", "RelationBuildTupleDesc", "ReorderBuffer"];
 
 impl ServerError {
-    /// Returns the hint, unless PostgreSQL suggests turning off a table's row-level security.
+    /// Returns the server's hint. A hint to turn off row-level security is replaced with the advice to
+    /// grant `BYPASSRLS`.
     fn advice(&self) -> &str {
         match self.routine.as_str() {
             "check_enable_rls" => "the role needs BYPASSRLS: ALTER ROLE … BYPASSRLS",
@@ -241,7 +242,7 @@ impl ServerError {
             ("53400", _) if routine.contains("Slot") || mentions("slot") => &source::NO_FREE_SLOT,
             ("53300", _) if mentions("max_wal_senders") => &source::NO_FREE_WALSENDER,
             ("55006", _) => &source::SLOT_IN_USE,
-            // The next attempt reads the spare publications that remain.
+            // A spare publication was dropped. Retry, because the next attempt reads only the spares that remain.
             ("42704", _) if mentions_spare(&self.message) => &source::SERVER_UNAVAILABLE,
             ("42704", _) if routine.contains("ublication") || mentions("publication") => {
                 &source::PUBLICATION_MISSING

@@ -137,7 +137,7 @@ pub(super) async fn inspect(
 pub(super) struct PreparedGuard {
     /// `None` if the table is written directly.
     pub(super) guard: Option<Guard>,
-    /// Columns that are not omitted now, but would require a guard if they were.
+    /// Columns whose defaults would require a guard, if an inserted row omitted the column.
     pub(super) unsafe_defaults: Vec<String>,
 }
 

@@ -6,11 +6,14 @@ use tokio::time::{Instant, sleep};
 
 use super::{Connection, PgError};
 
-/// The victim of a deadlock is the session whose `deadlock_timeout` expires first, so a short wait rarely makes one.
+/// A deadlock aborts the session whose `deadlock_timeout` expires first. With this short lock timeout,
+/// our wait usually ends before any session is aborted.
 pub(super) const SHORT_WAITS: &str = "SET lock_timeout = '100ms'";
 
-/// Autovacuum yields only to a wait that exceeds `deadlock_timeout`. This wait still ends before the deadlock check of a
-/// session that starts to wait after our own check.
+/// Sets the lock timeout to 1.5 times `deadlock_timeout`, because autovacuum yields only to a wait
+/// longer than that setting.
+///
+/// If another session starts to wait after our own deadlock check, our wait still ends before that session's check.
 const LONG_WAITS: &str = "SELECT set_config('lock_timeout', (setting::int8 * 3 / 2)::text, false) \
      FROM pg_settings WHERE name = 'deadlock_timeout'";
 
@@ -26,7 +29,7 @@ pub(super) fn lock_block(command: &str) -> String {
     include_str!("lock_waits.sql").replace("/* command */", command)
 }
 
-/// Runs `sql` as one transaction. While a table is locked, it releases its own locks and tries again.
+/// Runs `sql` as one transaction. If another session has locked a table, the transaction rolls back and is retried.
 ///
 /// # Errors
 ///

@@ -8,7 +8,9 @@ use super::{
     ddl::{DdlRecorder, ddl_capture, report_stale_sql},
 };
 
-/// The columns with row filters and column lists exist from PostgreSQL 15 on. JSON makes a missing column NULL.
+/// Returns a query for the tables, rows, columns and operations that a publication sends.
+///
+/// `rowfilter` and `attnames` exist from PostgreSQL 15 on. Reading the row as JSON makes them NULL on older versions.
 fn captured(version: u32, publication: &str) -> String {
     format!(
         "SELECT schemaname, tablename, to_jsonb(t)->>'rowfilter' AS filter, coalesce(to_jsonb(t)->'attnames', '[]') AS columns, \

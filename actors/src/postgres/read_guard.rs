@@ -24,7 +24,8 @@ const INSTALL: &str = include_str!("read_guard/install.sql");
 /// The function's name in [`INSTALL`]. Each owner gets a function with its OID as a suffix.
 const FUNCTION: &str = "pg_temp.pgcapture_read";
 
-/// The function is not worth a wait for a standby. Event triggers are suppressed if the role may.
+/// Settings for creating the temporary function. The commit does not wait for standbys, and event
+/// triggers are suppressed if the role has the privilege.
 const BEFORE_INSTALL: &str = "SET LOCAL synchronous_commit = off; SET LOCAL pgcapture.replaying = on; \
      DO $$ BEGIN SET LOCAL session_replication_role = replica; EXCEPTION WHEN insufficient_privilege THEN NULL; END $$";
 
@@ -41,7 +42,7 @@ pub(super) struct PlannedCode {
 }
 
 impl PlannedCode {
-    /// Returns the first code in the result of an inspection. Ignores the rows of other queries.
+    /// Returns the first untrusted code that an inspection found. Ignores the rows of other queries.
     pub(super) fn find(rows: &[Row]) -> Result<Option<Self>, PgError> {
         Ok(Self::all(rows)?.into_iter().next())
     }
@@ -129,7 +130,7 @@ pub(super) fn execute_sql(table: u32) -> String {
 
 /// Inspects a table in the current catalog. The session must not be in a transaction.
 pub(super) async fn inspect(wire: &mut Wire, table: u32) -> Result<Option<PlannedCode>, PgError> {
-    // Planning the inspection takes many times longer than ruling out most tables.
+    // Rule out most tables with a cheap query first, because planning the full inspection takes many times longer.
     let has_expressions = format!(
         "SELECT FROM pg_class c WHERE oid = {table} AND (relkind = 'p' \
          OR EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND (indexprs IS NOT NULL OR indpred IS NOT NULL)) \

@@ -52,7 +52,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// First version that sends a large message without copying it to its send buffer.
 const SENDS_WITHOUT_COPY_SINCE: u32 = 170_000;
-/// More than the walsender's buffer for one message of WAL.
+/// Size of the message that `send_padding` sends. It exceeds the walsender's buffer for one message of WAL.
 const PADDING_BYTES: usize = 264 << 10;
 
 #[derive(Clone, Debug)]
@@ -71,7 +71,7 @@ pub struct ReplicationOptions {
     pub plugin_options: Option<Vec<(&'static str, String)>>,
     /// A larger message is an error.
     pub message_bytes_max: usize,
-    /// Limits the receive buffer, and makes larger messages wait for a turn.
+    /// The source's share of the node's memory. It limits the receive buffer, and larger messages wait for their turn.
     pub memory: Option<CaptureShare>,
     /// How long the stream may receive nothing before the server is considered dead.
     pub idle_timeout: Duration,
@@ -165,9 +165,10 @@ impl Connection {
             .await
     }
 
-    /// Sends a large `CopyData` message, which an idle server discards. glibc then takes the walsender's two buffers
-    /// from the heap, instead of mapping both at the start of a page. With that alignment, the copy between them is ten
-    /// times slower on recent AMD processors.
+    /// Sends a large `CopyData` message, which an idle server discards, to speed up the walsender.
+    ///
+    /// glibc then allocates the walsender's two buffers from the heap. Otherwise it maps both at the start of a page,
+    /// and with that alignment the copy between them is ten times slower on recent AMD processors.
     async fn send_padding(&self) -> Result<(), PgError> {
         let mut message = BytesMut::new();
         let padding = vec![0; PADDING_BYTES];

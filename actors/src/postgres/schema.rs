@@ -43,7 +43,8 @@ const TABLESPACES: &str = "SELECT quote_ident(spcname) FROM pg_tablespace \
 const SUPPRESS_EVENT_TRIGGERS: &str = "DO $$ BEGIN SET LOCAL pgcapture.replaying = on; SET LOCAL session_replication_role = replica; \
      EXCEPTION WHEN insufficient_privilege THEN NULL; END $$";
 
-/// Prints the temporary object that a probe has created.
+/// Prints the temporary object that a probe has created. A probe is a statement that makes the replica
+/// parse a definition.
 const PROBED: &str = "SELECT CASE ev_type WHEN '1' THEN pg_get_viewdef(ev_class) ELSE pg_get_ruledef(r.oid) END \
      FROM pg_rewrite r JOIN pg_class c ON c.oid = ev_class WHERE relnamespace = pg_my_temp_schema() \
      UNION ALL SELECT pg_get_function_sqlbody(oid) FROM pg_proc WHERE pronamespace = pg_my_temp_schema()";
@@ -148,7 +149,8 @@ pub(super) async fn compare_in_transaction(
     confirm(source, replica, on_replica, savepoint).await
 }
 
-/// `begin` and `undo` enclose all probes.
+/// Returns the differences that remain after the replica has parsed and printed both versions of each
+/// definition. `begin` runs before these probes, and `undo` rolls them back.
 async fn confirm(
     source: &Schema,
     replica: &Schema,
@@ -192,8 +194,10 @@ async fn is_printed_alike(
     Ok(ours.is_some() && ours == reprint(connection, theirs).await?)
 }
 
-/// Makes statements that PostgreSQL has printed find the comparison operators of extensions, if they may need them. They must run in a
-/// transaction whose search path has only the system's schemas.
+/// Wraps statements printed by PostgreSQL, so that they find the comparison operators of extensions if
+/// they may need them.
+///
+/// The result must run in a transaction whose search path has only the system's schemas.
 pub(super) fn with_extension_operators(statements: &str) -> String {
     match has_implicit_operator(statements) {
         true => {

@@ -90,7 +90,7 @@ pub struct SlotCopyOptions {
     pub plugin_options: Option<Vec<(&'static str, String)>>,
     /// A larger message is an error.
     pub message_bytes_max: usize,
-    /// Limits the receive buffer, and makes larger messages wait for a turn.
+    /// The source's share of the node's memory. It limits the receive buffer, and larger messages wait for their turn.
     pub memory: Option<CaptureShare>,
     /// Read pacing for TCP.
     pub pace: ReadPaceOptions,

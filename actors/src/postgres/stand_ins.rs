@@ -24,7 +24,7 @@ const OBSTACLE: &str = include_str!("stand_ins/obstacle.sql");
 /// Selects the OIDs of the stand-ins. `$1` is [`NAME_PATTERN`].
 pub(super) const STAND_INS: &str = "SELECT oid FROM pg_roles WHERE rolname ~ $1";
 
-/// Tells whether a stand-in may get the object `o` of [`OWNED`]. `i` is its row of `pg_identify_object()`.
+/// SQL condition: a stand-in may own the object `o` of [`OWNED`]. `i` is its row of `pg_identify_object()`.
 pub(super) const IS_TRANSFERABLE: &str = "is_alterable AND keyword NOT IN ('LANGUAGE', 'FOREIGN DATA WRAPPER', 'SERVER') \
      AND coalesce(i.schema, i.identity) !~ '^(pg_|pgcapture$)' AND i.identity <> 'public' \
      AND NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = o.classid AND d.objid = o.objid AND deptype = 'e')";
@@ -226,7 +226,7 @@ pub(super) async fn securables(
     objects.filter_map(Result::transpose).collect()
 }
 
-/// What the source has for some of the replica's objects.
+/// The owners and privileges on the source for some of the replica's objects.
 #[derive(Default)]
 struct SourcePrivileges {
     /// Each object's owner, by the object's kind and identity.
@@ -270,8 +270,10 @@ async fn source_privileges(
     Ok(found)
 }
 
-/// Returns the statements that give stand-ins the privileges that their roles now have on the source. Only those that own an
-/// object, and those in `authors`, can run code. All others lose their privileges, and are dropped with their roles.
+/// Returns the statements that give stand-ins the privileges that their roles now have on the source.
+///
+/// Only the stand-ins that own an object or are in `authors` can run code. The others lose their
+/// privileges, and are dropped once their role no longer exists on the source.
 pub(super) async fn align_privileges_sql(
     source: &mut Connection,
     replica: &mut Connection,
@@ -301,7 +303,7 @@ pub(super) async fn align_privileges_sql(
     Ok(statements)
 }
 
-/// Another database of the server may still use the role.
+/// Returns a statement that drops a role unless it is still in use, for example in another database of the server.
 fn drop_if_unused_sql(role: &str) -> String {
     let block = format!(
         "BEGIN IF NOT EXISTS (SELECT FROM pg_shdepend WHERE refclassid = 'pg_authid'::regclass AND refobjid = to_regrole({})) \

@@ -9,7 +9,8 @@ const SUPERUSERS: &str = "SELECT rolname AS name, quote_ident(rolname) AS identi
      ARRAY(SELECT setting FROM unnest(rolconfig) setting WHERE setting ILIKE 'pgcapture.%') AS settings \
      FROM pg_roles WHERE rolsuper ORDER BY 1";
 
-/// Temporary objects and pgcapture's own objects are not copied.
+/// Selects the non-superuser roles named in `$1`, and whether each has members or owns objects.
+/// Temporary objects and pgcapture's own objects do not count, because they are not copied.
 const ORDINARY_ROLES: &str = "SELECT rolname AS name, \
      EXISTS (SELECT FROM pg_auth_members WHERE roleid = r.oid) AS has_members, r.oid IN (\
       SELECT owner_id FROM (\

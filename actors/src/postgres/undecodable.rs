@@ -29,8 +29,8 @@ impl StuckSlot<'_> {
         }
         let inside = search.inside_commit();
         advance_slot(self.connection, self.name, inside).await?;
-        // The WAL reader starts at the slot's position, so that must be the start of a record. This
-        // reads to the end of the commit record, which is not decoded any more.
+        // The WAL reader starts at the slot's position, which must therefore be the start of a record. This call moves
+        // the slot to the end of the commit record, without decoding the skipped transaction.
         self.decode("get", inside).await?;
         Ok(Some(failure))
     }

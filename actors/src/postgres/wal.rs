@@ -146,7 +146,8 @@ impl WalStream {
         self.reconnect(None).await
     }
 
-    /// Fits the buffers to a source's current share of the memory. A row above `row_bytes_max` is left to the slot.
+    /// Fits the buffers to the source's current share of the memory. A row above `row_bytes_max` is
+    /// left to the slot reader.
     pub(crate) fn limit_memory(&mut self, share: &CaptureShare, row_bytes_max: usize) {
         self.stream.limit_buffer(share.receive_bytes());
         let buffer_bytes_max = self.options.buffer_bytes_max.min(share.reorder_bytes());

@@ -34,7 +34,8 @@ const FIRING: &str = "SELECT tableoid AS classid, oid AS objid, xmin AS written,
 pub(in crate::postgres) const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.hooks \
      (classid oid, objid oid, is_of_source boolean NOT NULL, PRIMARY KEY (classid, objid))";
 
-/// The names are not quoted as identifiers, because each major version has other keywords.
+/// SQL expression that identifies a hook by kind and name. The names are not quoted as identifiers,
+/// because the keywords that need quotes differ between major versions.
 const IDENTITY: &str =
     "kind || ' ' || (pg_identify_object_as_address(classid, objid, 0)).object_names::text";
 
@@ -199,7 +200,7 @@ impl Session {
         }
     }
 
-    /// Queues the statements that enable all hooks again.
+    /// Queues the statements that re-enable the triggers and rules that `mute` disabled.
     pub(crate) fn unmute(&mut self) {
         for statement in self.muting.restore() {
             self.run(&statement);

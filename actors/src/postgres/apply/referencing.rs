@@ -16,8 +16,8 @@ const EMPTY_REFERENCING: &str = "WITH RECURSIVE named (id) AS (\
      WHERE NOT EXISTS (SELECT FROM others WHERE pg_relation_size(id) > 0 OR NOT has_table_privilege(id, 'TRUNCATE'))";
 
 impl Session {
-    /// Locks and returns the tables that reference `tables`, if truncating them too loses no row. That is
-    /// so for the source's tables that are not captured.
+    /// Locks and returns the other tables that reference `tables`, if all of them are empty. Tables
+    /// that the source does not capture are empty on the replica.
     pub(crate) async fn empty_referencing_tables(
         &mut self,
         tables: &[TableName],

@@ -125,8 +125,8 @@ impl Session {
         self.run_ddl_in(sql, context, false).await
     }
 
-    /// Like [`Self::run_ddl`]. With `is_unrestricted`, code could leave the role in `context`, so
-    /// `sql` must not evaluate any.
+    /// Like [`Self::run_ddl`]. With `is_unrestricted`, user code could switch away from the role in
+    /// `context`, so `sql` must not evaluate any user code.
     pub(crate) async fn run_ddl_in(
         &mut self,
         sql: &str,

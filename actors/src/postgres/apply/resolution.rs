@@ -6,7 +6,7 @@ use super::Session;
 use crate::postgres::{PgError, ddl::NAMED, quote_literal};
 
 impl Session {
-    /// `addresses` is [`Effects::uses`](pgcapture_engine::apply::effects::Effects::uses).
+    /// Checks that the objects in [`Effects::uses`](pgcapture_engine::apply::effects::Effects::uses) exist.
     ///
     /// # Errors
     ///
@@ -20,7 +20,8 @@ impl Session {
             .map(drop)
     }
 
-    /// `names` is [`Effects::shadowing`](pgcapture_engine::apply::effects::Effects::shadowing).
+    /// Checks that unqualified names resolve to the same schemas as on the source. `names` is
+    /// [`Effects::shadowing`](pgcapture_engine::apply::effects::Effects::shadowing).
     ///
     /// # Errors
     ///

@@ -189,7 +189,7 @@ impl Session {
     /// changes. Changes are still applied if the role lacks the privilege or the server has no room
     /// for another origin.
     async fn mark_origin(&mut self, id: &str) -> Result<(), PgError> {
-        // One batch is one transaction, so an origin that cannot be used is not created.
+        // Both statements run in one transaction, so a new origin is rolled back if the session cannot use it.
         let origin = quote_literal(&format!("pgcapture_{id}"));
         let sql = format!(
             "SELECT pg_replication_origin_create({origin}) WHERE pg_replication_origin_oid({origin}) IS NULL; \

@@ -74,8 +74,9 @@ const HEAPS: &str = "SELECT oid FROM pg_class WHERE oid = to_regclass($1) AND re
      UNION SELECT relid FROM pg_partition_tree(to_regclass($1)) JOIN pg_class ON oid = relid \
      WHERE relkind = 'r' AND relpersistence = 'p'";
 
-/// Marks a table as stale, and returns whether it exists. A table that is already due for copying
-/// stays due. A partitioned table is listed beside its partitions, because the source may have more.
+/// Marks a table as stale, and returns whether it exists. A table that is already due for copying stays due.
+///
+/// A partitioned table is marked along with its partitions, because the source may have more partitions.
 pub(super) async fn mark(
     connection: &mut Connection,
     table: &TableName,
@@ -218,7 +219,8 @@ impl Session {
                     )));
                 }
             }
-            // A partition that only the replica has is never copied. While it is listed, the table's conflicts are ignored.
+            // Unmark the partitions that only the replica has. They are never copied, and while they
+            // are marked as stale, the table's conflicts are ignored.
             let sql = format!(
                 "DELETE FROM pgcapture.stale_tables WHERE relid = $2 OR cardinality($3::text[]) > 0 \
                  AND relid IN (({HEAPS}) EXCEPT SELECT to_regclass(heap) FROM unnest($3::text[]) heap)"

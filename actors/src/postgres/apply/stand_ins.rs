@@ -92,8 +92,10 @@ impl Session {
             .await
     }
 
-    /// Gives `member` the memberships and the models of `setup`. Memberships are valid in all databases of the server, so
-    /// the loan must end before the transaction commits.
+    /// Temporarily gives `member` the memberships of `setup`, and `SELECT` on the tables that the
+    /// statement names in `LIKE`.
+    ///
+    /// Memberships are valid in all databases of the server, so the loan must end before the transaction commits.
     pub(crate) async fn lend_rights(
         &mut self,
         setup: &Setup,

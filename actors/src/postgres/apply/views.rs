@@ -26,7 +26,7 @@ fn inputs_sql(view: &str) -> String {
     )
 }
 
-/// Returns the statement that makes the listed views due if they read the table `relid`.
+/// Returns the statement that marks the views in `pgcapture.stale_tables` as due if they read the table `relid`.
 pub(super) fn mark_readers_sql(relid: u32) -> String {
     format!(
         "UPDATE pgcapture.stale_tables SET is_due = true FROM pg_class v \
@@ -37,8 +37,9 @@ pub(super) fn mark_readers_sql(relid: u32) -> String {
 
 /// These methods require a session with no statements in flight.
 impl Session {
-    /// Lists a new view if one of its tables may lack the source's rows. The source reports a truncated
-    /// partition only seconds later, and an empty table may not be captured yet.
+    /// Adds a new view to `pgcapture.stale_tables` if one of its tables may lack the source's rows.
+    ///
+    /// The source reports a truncated partition only seconds later, and an empty table may not be captured yet.
     pub(crate) async fn watch_view(&mut self, view: &TableName) -> Result<(), PgError> {
         let sql = format!(
             "INSERT INTO pgcapture.stale_tables SELECT v.oid, false FROM pg_class v \
@@ -78,7 +79,7 @@ impl Session {
                 );
                 self.connection.batch_execute("ROLLBACK; BEGIN").await?;
                 self.deallocate_prepared().await?;
-                // The owner may be unable to use the view's schema.
+                // Run this as the session's role, because the view's owner may be unable to use the view's schema.
                 self.run_own_ddl(vec![format!("{refresh} WITH NO DATA")])
                     .await?;
             }

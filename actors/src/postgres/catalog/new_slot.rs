@@ -23,10 +23,11 @@ const IMMEDIATE_BYTES_MAX: u64 = 128;
 
 const ATTEMPTS_MAX: u32 = 5;
 
-/// Each marker outlasts the transactions that were open before it, so two are normally enough.
+/// Maximum number of marker slots to create in order to move a restart LSN. Creating a marker waits for
+/// the transactions that were open before it, so two are normally enough.
 const MARKERS_MAX: u32 = 8;
 
-/// A temporary slot needs a second slot: first for its marker, then for its copy.
+/// Creating a slot by copy needs two free slots: the temporary slot, and one for a marker or the final copy.
 const HAS_TWO_FREE_SLOTS: &str = "SELECT current_setting('max_replication_slots')::int - count(*) >= 2 FROM pg_replication_slots";
 
 /// The catalog rows that decoding reads, without those of temporary objects.
@@ -155,7 +156,7 @@ async fn create_by_copy(
     plugin: Plugin,
 ) -> Result<Option<Lsn>, PgError> {
     let temporary = format!("{}{}_new", copy_prefix(name), connection.backend_pid());
-    // `slot_waits_for` finds the session by the alias.
+    // The alias puts the slot's name into the query text, where `slot_waits_for` looks for it.
     let create = format!(
         "SELECT lsn FROM pg_create_logical_replication_slot($1::name, $2::name, true) AS {}",
         quote_ident(name)
@@ -200,7 +201,7 @@ async fn persist(
     enabled
 }
 
-/// A copy of a failover slot is no failover slot, and only a walsender can change that.
+/// Sets `FAILOVER` on a slot. A copied slot does not inherit the option, and only a walsender can set it.
 pub(in crate::postgres) async fn enable_failover(
     walsender: &mut Connection,
     name: &str,

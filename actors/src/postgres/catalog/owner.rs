@@ -6,8 +6,8 @@ use pgcapture_engine::slot::mark::{SlotHistory, SlotMark};
 use super::server::system_identifier;
 use crate::postgres::{Connection, PgError, quote_ident, quote_literal};
 
-/// Returns whether the publication `other` may belong, or have belonged, to the source that reads `publication`: it has
-/// the same mark, or no longer exists.
+/// Returns whether the publication `other` may belong, or have belonged, to the source that reads
+/// `publication`. That is the case if both have the same comment, or if either no longer exists.
 pub async fn may_share_source(
     connection: &mut Connection,
     publication: &str,

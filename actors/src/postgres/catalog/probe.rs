@@ -36,7 +36,7 @@ pub struct SourceProbe {
     pub publication_oid: Option<u32>,
     /// The publication's comment, which may identify the slot's reader.
     pub publication_comment: Option<String>,
-    /// The publications that have the name of a spare, by OID.
+    /// The publications that are named like one of the source's spare publications, by OID.
     spare_candidates: BTreeMap<u32, String>,
     /// `None` if the slot does not exist.
     pub slot: Option<SlotState>,
@@ -66,7 +66,7 @@ pub async fn probe_source(
          FROM pg_publication p WHERE pubname IN ({})",
         Vec::from_iter(names.map(quote_literal)).join(", ")
     );
-    // The holders come first: if there is none, the slot's state is final.
+    // Query the slot's readers before its state: if nobody reads the slot, the state can no longer change.
     let queries = [
         server,
         publications,
@@ -138,7 +138,7 @@ pub struct DatabaseState {
     /// Changes whenever tables or publications change; see [`super::tables_fingerprint`]. `None` until it
     /// has been read.
     pub tables_fingerprint: Option<Arc<str>>,
-    /// Set by the caller, because it takes two probes to find; see [`super::OldestTransaction`].
+    /// The oldest write transaction. Set by the caller, because it takes two probes; see [`super::OldestTransaction`].
     pub oldest_transaction: Option<Arc<super::LongTransaction>>,
 }
 

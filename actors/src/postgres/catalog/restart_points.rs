@@ -42,7 +42,7 @@ pub async fn create_marker(
         copy_prefix(slot),
         connection.backend_pid()
     ));
-    // `slot_waits_for` finds the session by the alias.
+    // The alias puts the slot's name into the query text, where `slot_waits_for` looks for it.
     let sql = format!(
         "SET LOCAL statement_timeout = {}; SELECT lsn, pg_drop_replication_slot(slot_name) \
          FROM pg_create_logical_replication_slot({marker}, 'pgoutput', true) AS {}",
@@ -58,7 +58,7 @@ pub struct RestartState {
     pub flush_lsn: Lsn,
     pub restart_lsn: Lsn,
     pub confirmed_lsn: Lsn,
-    /// [`log_running_transactions`] has an effect.
+    /// Whether [`log_running_transactions`] has an effect on this server and for this role.
     pub can_log: bool,
     pub supports_polling: bool,
 }

@@ -125,8 +125,10 @@ pub async fn role(connection: &mut Connection) -> Result<Role, PgError> {
     })
 }
 
-/// Asks the server, because a managed service can grant the privilege in a way that the catalog does
-/// not show. Membership in its administrator role is no proof: Azure also requires the attribute.
+/// Tests the slot privilege by trying it, because a managed service can grant it in a way that the
+/// catalog does not show.
+///
+/// Membership in the service's administrator role is no proof: Azure also requires the `REPLICATION` attribute.
 async fn may_use_slots(connection: &mut Connection) -> Result<bool, PgError> {
     match connection.batch_execute(SLOT_PRIVILEGE_PROBE).await {
         Ok(()) => Ok(true),

@@ -43,7 +43,7 @@ pub struct SlotState {
 
 pub(in crate::postgres) const STAND_IN_SUFFIX: &str = "_pgcapture_next";
 
-/// Returns the name of the slot that holds a slot's position while the WAL reader replaces it.
+/// Returns the name of a slot's *stand-in*: the slot that holds its position while the WAL reader replaces it.
 pub(in crate::postgres) fn stand_in_name(slot: &str) -> String {
     format!("{slot}{STAND_IN_SUFFIX}")
 }
@@ -58,7 +58,7 @@ pub(in crate::postgres) fn current_slot(slot: &str) -> String {
     )
 }
 
-/// Returns a condition on `pg_replication_slots`.
+/// Returns a condition on `pg_replication_slots` that matches the slot and its stand-in slot.
 pub(super) fn is_slot_or_stand_in(slot: &str) -> String {
     let (stand_in, slot) = (quote_literal(&stand_in_name(slot)), quote_literal(slot));
     format!(

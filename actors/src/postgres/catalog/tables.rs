@@ -327,8 +327,8 @@ pub async fn unfinished_detaches(
     rows.iter().map(names).collect()
 }
 
-/// Returns each partition whose replica identity is an index on other columns than an ancestor's key, if any, as a
-/// quoted SQL name with that ancestor.
+/// Returns each partition whose replica identity index differs from an ancestor's key, including an
+/// ancestor without a key. Each result is the partition's quoted SQL name and that ancestor.
 pub async fn mismatched_identities(
     connection: &mut Connection,
 ) -> Result<Vec<(String, TableName)>, PgError> {
@@ -415,7 +415,7 @@ pub async fn full_identity_keys(
     connection: &mut Connection,
     relation: u32,
 ) -> Result<(Lsn, HashMap<u32, Vec<String>>), PgError> {
-    // Decoding waits for this, so both statements are sent together. The LSN is read first.
+    // Decoding waits for the result, so both statements share one round trip. The LSN is read first.
     let sql = format!(
         "SELECT {FLUSH_LSN}; \
          SELECT c.oid, a.attname FROM pg_catalog.pg_class c \

@@ -132,8 +132,8 @@ pub async fn long_transactions(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LongTransaction {
     pub transaction: OpenTransaction,
-    /// By this node's clock. If the role may not see the start time, it is when a probe first saw the
-    /// transaction.
+    /// When the transaction began, by this node's clock. If the role may not see the start time, this
+    /// is when a probe first saw the transaction.
     pub began_at: PgTime,
 }
 
@@ -145,8 +145,8 @@ pub struct OldestTransaction {
 }
 
 impl OldestTransaction {
-    /// Returns the transaction if it was already the oldest at the previous probe. A busy server
-    /// without long transactions is therefore spared the scan of its sessions.
+    /// Returns the oldest write transaction if it was already the oldest at the previous probe. This
+    /// avoids scanning the sessions of a busy server that has no long transactions.
     pub async fn probe(
         &mut self,
         connection: &mut Connection,
@@ -164,7 +164,7 @@ impl OldestTransaction {
              FROM pg_prepared_xacts p WHERE p.transaction = xid($1::xid8) LIMIT 1"
         );
         let Some(row) = connection.query_opt(&sql, &[&xid.to_string()]).await? else {
-            // On an idle server, the ID is that of the next transaction.
+            // No session has this ID. On an idle server, `xmin` is the ID that the next transaction will get.
             self.seen = Some((xid, clock::now()));
             return Ok(None);
         };

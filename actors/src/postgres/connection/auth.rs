@@ -69,8 +69,8 @@ impl Login<'_> {
             ("database", self.config.database.as_str()),
             ("client_encoding", "UTF8"),
         ];
-        // A minimal login probably reaches PgBouncer, which would leave the name in its server sessions
-        // for clients that have none. It is set after the login instead, unless that runs no SQL.
+        // A minimal login probably reaches PgBouncer, which would leave our `application_name` in its server sessions
+        // for clients that have none. The name is set after the login instead, except on a physical walsender (no SQL).
         if self.settings == Settings::All || self.replication == Replication::Physical {
             parameters.push(("application_name", self.config.application_name.as_str()));
         }

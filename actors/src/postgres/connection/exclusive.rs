@@ -11,12 +11,13 @@ use crate::postgres::{error::PgError, row::only};
 /// The number of queries that compare two connections. See [`stays_separate`].
 const COMPARISONS: usize = 24;
 
-/// RDS Proxy reserves the server session for a client that sends a statement of more than 16 KB. It
-/// does the same after a `SET`, which is not safe to send yet.
+/// Size of the padding that makes RDS Proxy pin the server session to this client, as any statement
+/// above 16 KB does. A `SET` would also pin it, but is not safe to send yet.
 const PINNING_BYTES: usize = 17 << 10;
 
-/// No pooler lends out a walsender. A setting has the source `client` only if it was in the server
-/// session's own startup message, whereas a pooler applies a client's parameters with `SET`.
+/// Selects whether the session is a walsender, which no pooler shares, or got our settings in its startup message.
+///
+/// A setting has the source `client` only in the latter case: a pooler applies a client's parameters with `SET`.
 const IS_DEDICATED: &str = "SELECT EXISTS (SELECT FROM pg_catalog.pg_settings \
      WHERE name OPERATOR(pg_catalog.=) 'bytea_output' AND source OPERATOR(pg_catalog.=) 'client') \
      OR EXISTS (SELECT FROM pg_catalog.pg_stat_get_activity(pg_catalog.pg_backend_pid()) \

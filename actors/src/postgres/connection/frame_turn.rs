@@ -8,7 +8,7 @@ use crate::{
     postgres::error::PgError,
 };
 
-/// A source's turn at a frame that exceeds its share.
+/// Makes a source wait for its turn before it receives a frame that is larger than its share of the memory.
 pub(in crate::postgres) struct FrameTurn {
     share: CaptureShare,
     state: State,

@@ -62,7 +62,7 @@ impl Inbound {
         self.frame_bytes_max = bytes_max.min(FRAME_BYTES_MAX);
     }
 
-    /// Lowers the size that the buffer grows to for anything but a single larger frame.
+    /// Lowers the buffer's maximum size. The buffer still grows beyond it to hold a single larger frame.
     pub(in crate::postgres) fn limit_buffer(&mut self, bytes_max: usize) {
         self.target_bytes_max = bytes_max.min(BUFFER_BYTES_MAX);
         self.target_bytes = self.target_bytes.min(self.target_bytes_max);

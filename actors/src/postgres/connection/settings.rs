@@ -61,8 +61,8 @@ const PINNED_SETTINGS: [(&str, &str); 15] = [
     ("plpgsql.extra_errors", "none"),
 ];
 
-/// Servers before version 17 would reject this setting in the startup message, so it is sent there
-/// only if the role's value has already ended a login.
+/// Servers before version 17 would reject this setting in the startup message. It is therefore sent
+/// there only after the role's own timeout may have ended a login attempt.
 pub(super) const TRANSACTION_TIMEOUT: &str = "transaction_timeout";
 const TRANSACTION_TIMEOUT_SINCE: u32 = 170_000;
 
@@ -74,7 +74,7 @@ pub(super) fn at_login(config: &Config, settings: Settings) -> Vec<(&str, &str)>
     }
     if settings == Settings::All {
         parameters.extend(PINNED_SETTINGS);
-        // This would make every server appear writable, so a read-only target would never match.
+        // Turning the setting off makes every server appear writable, so a read-only target would never match.
         if config.target != TargetSession::ReadOnly {
             parameters.push(("default_transaction_read_only", "off"));
         }

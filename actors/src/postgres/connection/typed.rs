@@ -70,7 +70,7 @@ async fn run_client(
     config.user("relay").ssl_mode(SslMode::Disable);
     let (client, connection) = config.connect_raw(pipe, NoTls).await?;
     let rows = async move { client.query_typed(sql, &bound).await };
-    // The connection always ends with the closed pipe. Any earlier failure also fails the query.
+    // Ignore the connection's result: it always ends when the pipe closes, and an earlier failure also fails the query.
     let (rows, _closed) = tokio::join!(rows, connection);
     rows
 }
@@ -90,7 +90,7 @@ async fn relay(mut pipe: DuplexStream, wire: &mut Wire) -> Result<(), PgError> {
             ROW_DESCRIPTION => failed = check_types(frame).err(),
             _ => {}
         }
-        // The response is read to its end even after a failure. A failed client reports it itself.
+        // Read the response to its end even after a failure. If tokio-postgres has failed, it reports its own error.
         if is_client_reading && failed.is_none() {
             let length = u32::try_from(frame.body.len() + 4).map_err(|_| malformed("length"))?;
             let message = [&[frame.tag][..], &length.to_be_bytes(), frame.body].concat();

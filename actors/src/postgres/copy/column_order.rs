@@ -13,7 +13,8 @@ const TEMPLATES: &str = include_str!("column_order.sql");
 const GENERATED_MUST_MATCH_SINCE: u32 = 160_000;
 
 impl Target {
-    /// Returns the templates for this replica. `source` must have joined the archive's snapshot.
+    /// Returns the temporary template tables that give inheriting tables the source's column order on
+    /// this replica. `source` must have joined the archive's snapshot.
     pub async fn column_templates(
         &mut self,
         source: &mut Connection,

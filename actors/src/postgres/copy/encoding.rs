@@ -6,7 +6,8 @@ use crate::postgres::{Connection, PgError};
 
 const DEPENDENTS: &str = include_str!("encoding.sql");
 
-/// `tables` are the OIDs of the copied tables. With `is_whole`, the replica also gets all other objects.
+/// Returns the objects that depend on the source's encoding. `tables` are the OIDs of the copied
+/// tables. With `is_whole`, the replica also gets all other objects.
 pub(super) async fn dependents(
     source: &mut Connection,
     tables: &[u32],

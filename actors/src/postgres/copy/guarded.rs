@@ -48,7 +48,8 @@ pub(super) struct Statement {
 }
 
 impl Statement {
-    /// Returns the statement that renames the `NOT NULL` constraints whose names `script` needs, if it may need any.
+    /// Returns a statement that renames the `NOT NULL` constraints whose generated names collide with
+    /// constraint names in `script`. Returns `None` if no name can collide.
     fn freeing_constraint_names(script: &str) -> Option<Self> {
         let names = Some(not_null_lookalikes(script)).filter(|it| !it.is_empty())?;
         let names = quote_literal(&serde_json::json!(names).to_string());
@@ -72,7 +73,8 @@ impl Section {
         let steps = steps(&script, guarded);
         let is_guarded = |step: &Step<'_>| matches!(step, Step::Guarded(..));
         let first = steps.iter().position(is_guarded);
-        // The borrowed privileges must be returned before the archive's own grants, which follow all definitions.
+        // Owners get temporary privileges for the guarded steps. Revoke them right after the last such
+        // step, before the archive's own grants, which follow all definitions.
         let last = steps.iter().rposition(is_guarded);
         let mut statements = Vec::from_iter(Statement::freeing_constraint_names(&script));
         let is_verbatim = guarded.is_empty()

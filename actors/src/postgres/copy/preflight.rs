@@ -182,7 +182,7 @@ async fn check_source(
     Ok(())
 }
 
-/// Warns of the roles that lack privileges on the replica's database.
+/// Warns about roles that have create privileges on the source's database but lack them on the replica's.
 async fn check_authors(
     findings: &mut Vec<Finding>,
     source: &mut Connection,

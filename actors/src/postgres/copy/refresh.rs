@@ -16,7 +16,8 @@ const VIEWS: &str = "WITH RECURSIVE reads (view, relation) AS (\
      JOIN pg_class v ON v.oid = view JOIN pg_namespace n ON n.oid = v.relnamespace JOIN pg_class c ON c.oid = relation \
      GROUP BY 1, 2, 3 ORDER BY max(relation), count(*), 1, 2";
 
-/// A view that reads an unpopulated view waits for the next round. Each round must populate at least one view.
+/// The body of a `DO` block that refreshes the views in rounds. A view that reads an unpopulated view
+/// waits for the next round. Each round must populate at least one view.
 const FIRST_REFRESH: &str = "DECLARE pending jsonb := /* views */; waiting jsonb; item jsonb; BEGIN
     WHILE pending <> '[]' LOOP
         waiting := '[]';

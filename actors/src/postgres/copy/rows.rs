@@ -141,7 +141,7 @@ pub(in crate::postgres) async fn copy_pages(
         target.send(rows).await.map_err(writing())?;
         source.inbound.consume(size);
         if has_pending_error(target).map_err(writing())? {
-            // The target would discard all further rows.
+            // Stop now: after an error, the target discards all further rows.
             let rejected = target.read_response().await;
             return Err(writing()(rejected.err().unwrap_or(PgError::Closed)));
         }

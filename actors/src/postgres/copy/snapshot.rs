@@ -34,7 +34,8 @@ pub struct Snapshot {
     pub(super) horizon: u64,
 }
 
-/// One run of a primary server. Only a failover or a restart can undo transactions that a snapshot has seen.
+/// Identifies a primary server between two restarts or failovers. Only a restart or a failover can undo
+/// transactions that a snapshot has seen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerRun {
     /// `None` on a standby.
@@ -61,7 +62,7 @@ impl ServerRun {
             .map_err(CopyError::on_source("identify the server"))
     }
 
-    /// Fails unless the source's address still leads to this run.
+    /// Fails if the source's server has restarted or failed over since this value was read.
     ///
     /// # Errors
     ///

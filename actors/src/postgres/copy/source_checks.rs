@@ -42,7 +42,7 @@ pub(super) struct Problem {
     pub(super) text: String,
 }
 
-/// Returns no problem if `names` is empty.
+/// Returns a problem that lists `names`, or `None` if `names` is empty.
 fn problem(error_code: &'static ErrorCode, what: &str, names: &[String]) -> Option<Problem> {
     let text = format!("{what}: {}", listed(names));
     (!names.is_empty()).then_some(Problem { error_code, text })
@@ -52,7 +52,7 @@ fn oids(plan: &Plan) -> Vec<u32> {
     plan.tables.iter().map(|table| table.oid).collect()
 }
 
-/// Returns the problems at which the copy would fail.
+/// Returns the problems that would make the copy fail.
 pub(super) async fn errors(source: &mut Connection, plan: &Plan) -> Result<Vec<Problem>, PgError> {
     let secured = source.query_column(ROW_SECURITY, &[&oids(plan)]).await?;
     let sequences = source

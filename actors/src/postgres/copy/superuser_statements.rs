@@ -4,18 +4,19 @@ use pgcapture_engine::apply::initial_copy::SuperuserStatement;
 
 use crate::postgres::{quote_ident, quote_literal};
 
-/// Returns the statement to run instead of `statement`, if that needs a superuser.
+/// Returns a replacement for `statement` if `statement` needs a superuser.
 pub(super) fn replacement(statement: &str) -> Option<String> {
     let run = |sql: &str| format!("EXECUTE {};", quote_literal(sql));
     let block = match SuperuserStatement::parse(statement)? {
         SuperuserStatement::Grantor(sql) => return Some(sql),
-        // The checks before the copy require a membership in every other owner of this schema.
+        // Skip the change unless our role is a member of the owner. The preflight checks require that
+        // membership for every owner of `public` except the bootstrap superuser.
         SuperuserStatement::PublicOwner { owner } => format!(
             "BEGIN IF EXISTS (SELECT FROM pg_roles WHERE rolname = {} AND pg_has_role(oid, 'MEMBER')) THEN {} END IF; END",
             quote_literal(&owner),
             run(statement)
         ),
-        // The schema comparison names a comment that differs.
+        // Skip the comment unless our role owns the schema. The schema comparison reports a comment that differs.
         SuperuserStatement::SchemaComment { schema } => format!(
             "BEGIN IF EXISTS (SELECT FROM pg_namespace WHERE nspname = {} AND pg_has_role(nspowner, 'USAGE')) \
              THEN {} END IF; END",

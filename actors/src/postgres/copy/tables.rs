@@ -56,7 +56,7 @@ pub struct CopyTable {
     pub(super) columns: String,
     /// Copy in text format, because some binary values are valid only in the source database.
     pub(super) is_text: bool,
-    /// Its `money` constants are in the locale `C`.
+    /// The publication's row filter. Its `money` constants are in the locale `C`.
     pub(in crate::postgres) row_filter: Option<String>,
     /// The columns' `attnum` values, and how many attributes their types have lost. They reveal a column or
     /// an attribute that was dropped and re-added under the same name.
@@ -64,8 +64,10 @@ pub struct CopyTable {
 }
 
 impl CopyTable {
-    /// Returns statements that lock the table against rewrites. Pass their rows to
-    /// [`locked_file`]. The catalog tables show the snapshot, and the functions show the present.
+    /// Returns statements that lock the table against rewrites. Pass their rows to [`locked_file`].
+    ///
+    /// They detect a change by comparing catalog tables, which show the snapshot, with catalog
+    /// functions, which show the present.
     pub(super) fn lock_sql(&self) -> String {
         let name = sql_name(&self.name);
         format!(
@@ -90,7 +92,7 @@ impl CopyTable {
         )
     }
 
-    /// `rows` is the SQL after `FROM`.
+    /// Returns the `COPY` statement that reads the table's rows. `rows` is the SQL after `FROM`.
     pub(super) fn read_sql(&self, rows: &str) -> String {
         format!(
             "COPY (SELECT {} FROM {rows}) TO STDOUT (FORMAT {})",
@@ -291,7 +293,7 @@ impl Plan {
         if !selected.is_empty() {
             let count = self.sequences.len();
             self.add_needed(source, roots, &selected).await?;
-            // The role may lack access to their sequences. Readable ones are advanced after the copy.
+            // Omit these tables' sequences, which the role may not be able to read. Readable ones are advanced later.
             self.sequences.truncate(count);
         }
         Ok(())

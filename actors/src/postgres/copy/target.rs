@@ -67,7 +67,7 @@ const LEFTOVER_OBJECTS: &str = "SELECT CASE i.type WHEN 'statistics object' THEN
      CROSS JOIN LATERAL pg_identify_object(o.catalog, o.object, 0) i WHERE i.identity IS NOT NULL \
      ORDER BY i.type <> 'view', i.type <> 'table', i.type <> 'sequence', o.object DESC";
 
-/// Selects whether an object that no unfinished copy has created depends on one that it has.
+/// Selects whether any other object depends on an object that an unfinished copy created.
 const HAS_DEPENDENTS: &str = "WITH RECURSIVE parts (catalog, part) AS (SELECT unnest(catalogs), unnest(objects) FROM pgcapture.copies \
      UNION SELECT classid, objid FROM parts JOIN pg_depend ON (refclassid, refobjid) = (catalog, part) WHERE deptype <> 'n') \
      SELECT EXISTS (SELECT FROM parts JOIN pg_depend ON (refclassid, refobjid) = (catalog, part) \
@@ -110,7 +110,8 @@ impl Target {
                     "SET session_replication_role = replica; SET pgcapture.replaying = on",
                 )
                 .await?;
-            // Once the position table is visible, the catalog sync for dumps would run the same grant.
+            // Use one transaction. Once the position table is visible, the catalog sync for dumps could
+            // run the same grant concurrently.
             connection.batch_execute("BEGIN").await?;
             position::prepare(&mut connection).await?;
             let grant = grant_to_owner_sql(&["sources", "copies", "copied_pieces"]);
@@ -361,7 +362,8 @@ async fn drop_leftovers_sql(replica: &mut Connection) -> Result<String, PgError>
         objects.push((row.get("kind")?, row.get("identity")?));
         is_whole |= row.get::<bool>("is_whole")?;
     }
-    // Tables and functions may depend on each other. Without CASCADE, PostgreSQL names the dependents that are not ours.
+    // Tables and functions may depend on each other, which needs CASCADE. If other objects depend on
+    // the copy's, omit CASCADE, so that PostgreSQL fails and names them.
     let is_contained = is_whole || !replica.query_value::<bool>(HAS_DEPENDENTS, &[]).await?;
     let cascade = if is_contained { " CASCADE" } else { "" };
     // Drop all tables in one statement, because they may reference each other.

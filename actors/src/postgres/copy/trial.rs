@@ -25,7 +25,8 @@ pub struct TrialFindings {
 /// The source's schema in the snapshot of the trial.
 struct SourceSchema {
     schema: Schema,
-    /// Definitions are printed from the latest catalog, so a concurrent migration makes the comparison inconclusive.
+    /// Whether the schema changed while it was read. Definitions are printed from the latest catalog,
+    /// so a concurrent migration makes the comparison inconclusive.
     has_changed: bool,
 }
 

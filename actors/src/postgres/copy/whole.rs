@@ -140,7 +140,7 @@ impl Plan {
                 self.sequences.push(sql_name(&name));
             }
             if row.get::<bool>("is_in_extension")? {
-                // The extension may exist beforehand, unless rows are copied into this relation.
+                // An extension's relation may already exist on the replica, unless rows are copied into it.
                 if self.tables.iter().all(|it| it.name != name) {
                     self.created.retain(|it| *it != name);
                 }

@@ -170,7 +170,7 @@ async fn slot(session: &mut Session, state: SlotState) -> Result<Option<Slot>, P
     }))
 }
 
-/// Applies the rule of `pg_terminate_backend`. A session that has ended is no obstacle.
+/// Returns whether `pg_terminate_backend` would let the role terminate `pid`. True if the session has ended.
 async fn may_terminate(connection: &mut Connection, pid: i32) -> Result<bool, PgError> {
     let sql = format!(
         "SELECT ({IS_SUPERUSER}) OR NOT EXISTS (SELECT FROM pg_stat_get_activity($1) a \

@@ -26,7 +26,7 @@ pub(super) struct Session {
 }
 
 pub(super) struct Prober {
-    /// The error that made the connection unusable, once there is one.
+    /// The session, or the error that made its connection unusable.
     session: Fact<Session>,
     deadline: Instant,
 }

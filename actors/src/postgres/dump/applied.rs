@@ -98,7 +98,8 @@ impl AppliedLog {
         self.ids == other.ids && self.published == other.published
     }
 
-    /// Asks the source's agent to report that it has reached `at`, which an idle source otherwise does late.
+    /// Asks the source's agent to report when it has reached `at`. On an idle source, the report would
+    /// otherwise be late.
     pub fn request_progress(&self, at: Lsn) {
         self.log.request_progress(at);
     }
@@ -114,9 +115,10 @@ impl AppliedLog {
 
     /// Returns the position of a dump that is planned on a replica at `position`.
     ///
-    /// The last commit of an idle source can be older than an earlier dump from another server, whose rows a sink would then
-    /// take for newer. Sinks dump only from replicas that this cluster writes. Others may be planned for each range, which would
-    /// make the search of the change log too costly.
+    /// On an idle source, the last commit can be older than the position of an earlier dump from
+    /// another server. A sink would then treat that dump's rows as newer, so the change log is searched
+    /// for a later position. Sinks dump only from replicas that this cluster writes. Other replicas
+    /// skip the search, because they may be planned for each range.
     pub(super) async fn planned_at(&self, position: Checkpoint) -> Result<Lsn, PgError> {
         match self.published {
             PublishedTables::Recorded => self.complete_before(position).await,

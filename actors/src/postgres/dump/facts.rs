@@ -163,7 +163,7 @@ impl UserType {
 struct FoundHeap {
     name: TableName,
     relkind: String,
-    /// The file as of the snapshot, and now. Zero if the relation has no file.
+    /// The file numbers in the snapshot and at present. Zero if the relation has no file.
     filenodes: [u32; 2],
 }
 

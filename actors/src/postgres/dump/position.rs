@@ -260,7 +260,7 @@ pub(super) async fn missing(session: &mut Session, request: &RangeRequest) -> Re
             table,
             message: format!("it was renamed to {name}"),
         },
-        // The dump of the partitioned table can continue without it.
+        // The dump of a partitioned table can continue without a dropped partition.
         Err(_) if request.heap.label != table => ReadError::Changed {
             table,
             message: "the partition was dropped".to_owned(),

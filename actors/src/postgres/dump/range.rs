@@ -73,7 +73,7 @@ pub struct RangeReader {
 #[derive(Debug)]
 struct OpenSession {
     reader: Reader,
-    /// The lease without its wire, which `reader` holds.
+    /// The rest of the pool lease. `reader` holds the lease's connection.
     rest: LeaseRest,
 }
 
@@ -193,7 +193,7 @@ impl RangeReader {
         })
     }
 
-    /// Makes the range fail before it receives a row that `quota` does not admit.
+    /// Makes the range fail before it receives a row that is larger than `quota` allows.
     pub(crate) fn limit_rows(&mut self, quota: RangeQuota) {
         self.quota = Some(quota);
     }

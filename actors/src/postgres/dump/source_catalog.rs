@@ -94,8 +94,8 @@ impl SourceCatalog {
             "INSERT INTO pgcapture.source_catalog VALUES {} ON CONFLICT DO NOTHING",
             values.join(",")
         );
-        // One simple query runs as one transaction. Use the replica role, as an applier does, so
-        // that no event trigger records it.
+        // One simple query runs as one transaction. Set `session_replication_role`, as an applier does,
+        // so that no event trigger records the DDL.
         let create = format!("{TABLE}; {}", grant_to_owner_sql(&["source_catalog"]));
         let create = create_missing_sql("source_catalog", &create);
         let sql = format!(

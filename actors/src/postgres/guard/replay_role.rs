@@ -5,8 +5,10 @@ use pgcapture_engine::apply::stand_ins::{NAME_PATTERN, REPLAY_ROLE};
 
 use crate::postgres::{Connection, Parameter, PgError, ddl::OWNED, stand_ins::IS_TRANSFERABLE};
 
-/// Returns a statement that takes `EXECUTE` from `PUBLIC` on the `SECURITY DEFINER` routines that its transaction has written.
-/// The source's grants are not replayed, so everyone could otherwise call them.
+/// Returns a statement that revokes `EXECUTE` from `PUBLIC` on the `SECURITY DEFINER` routines that the
+/// open transaction has created or altered.
+///
+/// The source's grants are not replayed, so everyone could otherwise call these routines.
 pub(in crate::postgres) fn close_definers_sql() -> String {
     format!(
         "DO $close$ DECLARE routine regprocedure; BEGIN \

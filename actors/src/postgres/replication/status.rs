@@ -88,8 +88,8 @@ impl StatusHandle {
         self.shared.received.fetch_max(lsn.0, Ordering::AcqRel);
     }
 
-    /// Sets how to report to a server that may treat this client as a synchronous standby. A client
-    /// that abstains must advance the slot with SQL after the stream has ended.
+    /// Sets how to report to a server that may treat this client as a synchronous standby. With `Abstain`, no flush LSN
+    /// is reported, so the caller must advance the slot with SQL after the stream ends.
     pub fn set_sync_mode(&self, part: SyncRole) {
         let (abstains, is_prompt) = (part == SyncRole::Abstain, part == SyncRole::Acknowledge);
         let abstained = self.shared.is_abstaining.swap(abstains, Ordering::AcqRel);

@@ -43,7 +43,7 @@ impl Database {
         let drop = "SELECT pg_replication_origin_drop($1)";
         while self.exists(has_origin, &[&origin]).await? {
             match self.connection.execute(drop, &[&origin]).await {
-                // An exiting session releases its locks before its origin.
+                // Retry: an exiting session releases its locks before it releases its replication origin.
                 Err(error) if error.has_sqlstate("55006") && Instant::now() < deadline => {
                     sleep(POLL_INTERVAL).await;
                 }

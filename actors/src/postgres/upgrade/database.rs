@@ -69,7 +69,7 @@ const CONFLICT_ATTEMPTS_MAX: u32 = 5;
 
 pub(super) const TABLE_LOCKED: &str = "a long-running transaction holds a lock on the table";
 
-/// How often a list of statements is generated, if tables are renamed or dropped while it runs.
+/// Maximum number of times to generate a list of statements, if tables are renamed or dropped while it runs.
 const ALTER_ROUNDS_MAX: usize = 10;
 
 #[derive(Clone, Copy, Debug)]
@@ -81,7 +81,7 @@ pub(super) enum Altered {
     Locked,
 }
 
-/// Returns a statement that fails like one on a missing table if `name` no longer means the table `oid`.
+/// Returns a statement that raises `undefined_table` if `name` no longer refers to the table `oid`.
 fn same_table_check(oid: u32, name: &str) -> String {
     let block = format!(
         "BEGIN IF to_regclass({}) IS DISTINCT FROM {oid}::oid THEN RAISE undefined_table; END IF; END",
@@ -314,7 +314,7 @@ impl Database {
             let grants = self.column(MISSING_GRANTS, &[]).await?.concat();
             self.run(&format!("{grants}{REVOKE_DEFAULT_WRITES}; {}", mute.end))
                 .await?;
-            // The statement may read the state of the event triggers.
+            // Run `insert` after the event triggers are re-enabled, because it may read their state.
             if let Some((sql, parameters)) = insert {
                 self.connection.execute(sql, parameters).await?;
             }

@@ -53,7 +53,8 @@ pub struct ExtensionFindings {
 }
 
 impl Database {
-    /// Returns the extensions of `source` whose owner does not own them here. `pg_dump` cannot restore an extension's owner.
+    /// Returns the extensions that an ordinary role other than ours owns in `source`, but does not own
+    /// in this database. `pg_dump` cannot restore an extension's owner.
     pub async fn disowned_extensions(&mut self, source: &mut Self) -> Result<Vec<String>, PgError> {
         let all =
             "SELECT format('%I of role %I', extname, pg_get_userbyid(extowner)) FROM pg_extension";

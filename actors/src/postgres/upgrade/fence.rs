@@ -54,8 +54,10 @@ const STARTING: &str = "FROM pg_locks JOIN pg_database d ON d.oid = objid WHERE 
      AND classid = 'pg_database'::regclass AND locktype = 'object' AND mode = 'RowExclusiveLock' AND pid IS NOT NULL";
 
 impl Database {
-    /// Adds the fence trigger to every table. It does nothing until the database is fenced. It ignores our own
-    /// sessions, so that a login trigger that writes cannot keep us from removing the fence.
+    /// Adds the fence trigger to every table. The trigger does nothing until the database is fenced.
+    ///
+    /// The trigger ignores our own sessions, so that a login trigger that writes cannot keep us from
+    /// removing the fence.
     pub async fn install_fence_triggers(&mut self) -> Result<(), PgError> {
         let function = format!(
             "CREATE OR REPLACE FUNCTION pgcapture.refuse_writes() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER \
@@ -68,14 +70,14 @@ impl Database {
         self.add_missing_fence_triggers().await
     }
 
-    /// Protects the data outside `publication` for the time when this source is the replica. Call it after
-    /// [`Self::install_fence_triggers`].
+    /// Marks this database as a former source, so that recopies keep the data outside `publication`
+    /// once it is the replica. Call this after [`Self::install_fence_triggers`].
     pub async fn protect_unpublished(&mut self, publication: &str) -> Result<(), PgError> {
         self.run_ddl(&former_source::mark_sql(publication)).await
     }
 
-    /// Adds the fence trigger to the tables that lack it. If there is none, this must change nothing, because
-    /// any catalog change makes a switchover compare the schemas again.
+    /// Adds the fence trigger to the tables that lack it. If no table lacks it, this must change
+    /// nothing, because any catalog change makes a switchover compare the schemas again.
     pub async fn add_missing_fence_triggers(&mut self) -> Result<(), PgError> {
         // A statement fires only the triggers of the table that it names, so partitions need their
         // own. An extension's tables need one if they are published.

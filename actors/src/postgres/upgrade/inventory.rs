@@ -93,7 +93,8 @@ const SERVER_SETTINGS: &str = "SELECT name, replace(reset_val, 'Etc/UTC', 'UTC')
      UNION SELECT 'default tablespace', spcname FROM pg_database JOIN pg_tablespace t ON t.oid = dattablespace \
      WHERE datname = current_database()";
 
-/// Finds a read-only server whose database has its own setting, which a switchover resets. Returns that setting.
+/// Selects the database's own `default_transaction_read_only`, if the server's configuration turns that
+/// setting on. A switchover resets the database's value, so the server's would then apply.
 const OVERRIDDEN_READ_ONLY: &str = "SELECT s.reset_val::bool FROM pg_settings s JOIN pg_file_settings f ON lower(f.name) = s.name \
      WHERE CASE WHEN s.name = 'default_transaction_read_only' AND s.source = 'database' AND f.applied \
      THEN f.setting::bool END";
@@ -262,7 +263,7 @@ impl Database {
         Ok(inventory)
     }
 
-    /// Uses another session, because this one overrides some of the settings.
+    /// Adds the server's settings to `inventory`. Uses a new session, because this session overrides some of them.
     async fn add_server_settings(&self, inventory: &mut Inventory) -> Result<(), PgError> {
         let mut config = self.config.clone();
         // A fenced database would not count as writable.

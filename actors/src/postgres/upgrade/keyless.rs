@@ -59,7 +59,7 @@ impl Database {
 
     /// Records the tables' current identities, then sets `REPLICA IDENTITY FULL`.
     pub async fn set_full_identity(&mut self, tables: &[String]) -> Result<(), PgError> {
-        // A migration may give one of the names to another table.
+        // Resolve the names to OIDs once, because a concurrent migration may give one of the names to another table.
         let oids: Vec<u32> = self.connection.query_column(NAMED, &[&tables]).await?;
         let from = "FROM pg_class WHERE oid = ANY ($1::oid[]) AND relreplident <> 'f'";
         let insert = format!(
@@ -118,7 +118,8 @@ impl Database {
         if !self.has_table("upgrade_identities").await? {
             return Ok(Vec::new());
         }
-        // `ALTER PUBLICATION` takes a weaker lock, and raising that one could deadlock with the application.
+        // Lock the table first. `ALTER PUBLICATION` takes a weaker lock, and upgrading it could
+        // deadlock with the application.
         let restore = format!(
             "WITH listed AS (SELECT relation, former, former <> 'n' AND EXISTS (SELECT FROM pg_index \
                  WHERE indrelid = relation AND indisprimary AND indimmediate) AS has_key FROM {LISTED}), \

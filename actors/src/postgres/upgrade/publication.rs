@@ -18,7 +18,8 @@ use crate::postgres::{
 pub struct Capture {
     /// The statement that recreates the source's publication.
     statement: String,
-    /// The OIDs of its tables and schemas. The replica's publication loses an object that is recreated under the same name.
+    /// The OIDs of the publication's tables and schemas. They reveal an object that was recreated under
+    /// the same name, which the replica's publication loses.
     members: String,
     has_generated: bool,
     has_ddl: bool,

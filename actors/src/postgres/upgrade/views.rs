@@ -91,7 +91,8 @@ impl Database {
         Ok(emptied)
     }
 
-    /// Returns `None` if the view is missing or unpopulated, or is being refreshed. A query of the view could run its owner's code.
+    /// Returns whether a materialized view has data pages, or `None` if it is missing, unpopulated or
+    /// being refreshed. Checks the size, because querying the view could run its owner's code.
     async fn has_pages(&mut self, view: &str) -> Result<Option<bool>, PgError> {
         let sql = format!(
             "SET LOCAL lock_timeout = 50; SELECT pg_relation_size(oid) > 0 FROM pg_class WHERE oid = to_regclass({}) AND relispopulated",

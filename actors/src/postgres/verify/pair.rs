@@ -268,7 +268,7 @@ impl Pair {
         Ok(ranges)
     }
 
-    /// For a table that differs: returns an explanation if all replicated values are equal.
+    /// Returns an explanation if a table differs only in its generated columns. Call this for a table that differs.
     async fn generated_problem(
         &mut self,
         mut relations: [Relation<'_>; 2],
@@ -415,7 +415,7 @@ impl Pair {
     async fn replace(&mut self, table: &Table, ranges: &BTreeSet<i64>) -> Result<(), Stop> {
         let relations = self.lock(table, true).await?;
         let [source, replica] = &relations;
-        // Disable triggers before opening the cursor, because that fails once the table is in use.
+        // Disable the triggers before opening the cursor, because `ALTER TABLE` fails once the table is in use.
         let mut muting = self.muting.clone();
         let mut mute = muting.before_write(&table.name.schema, &table.name.table);
         if replica.guard.is_some() {

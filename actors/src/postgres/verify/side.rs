@@ -27,7 +27,7 @@ pub(crate) struct Side {
     is_source: bool,
     /// A second session on the source. It sees the current catalog, as the planner does.
     inspector: Option<Connection>,
-    /// The readers that `connection` can use.
+    /// The functions installed in `connection` for reading tables as their owners.
     readers: Vec<OwnerReader>,
 }
 

@@ -183,7 +183,7 @@ pub(super) struct Relation<'a> {
     table: &'a Table,
     hash: Hash,
     pub(super) oid: u32,
-    /// The SQL after `FROM`.
+    /// The table's quoted name for a `FROM` clause, with `ONLY` unless the table is partitioned.
     pub(super) from: String,
     filter: &'a str,
     only: &'static str,

@@ -18,7 +18,7 @@ pub enum WalError {
     /// The slot no longer retains the WAL that remains to be read.
     #[error("another client has advanced the slot to {0}")]
     Moved(Lsn),
-    /// A stand-in may remain, so the agent must restart and finish the replacement.
+    /// Replacing the slot failed. Its stand-in slot may remain, so the agent must restart and finish the replacement.
     #[error("the replacement of the slot was interrupted: {0}")]
     Replacement(PgError),
     #[error("cannot read the spill file")]

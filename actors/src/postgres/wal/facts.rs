@@ -42,7 +42,8 @@ const EXTENSION_SEND: &str = "SELECT extname, extversion, prosrc FROM pg_proc p 
 pub(super) struct Slot {
     pub(super) restart: Lsn,
     pub(super) confirmed: Lsn,
-    /// Catalog changes by older transactions apply to everything that the slot has yet to deliver.
+    /// The slot's `catalog_xmin`. Catalog changes by older transactions apply to everything that the
+    /// slot has yet to deliver.
     catalog_xmin: u32,
     /// The oldest open transaction of the server.
     pub(super) oldest_xid: u32,

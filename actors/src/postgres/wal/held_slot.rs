@@ -79,8 +79,8 @@ impl HeldSlot {
         Ok((slot.restart, slot.oldest_xid))
     }
 
-    /// Creates a successor at the end of the WAL and returns its position. Returns `None` if the slot
-    /// must be advanced instead.
+    /// Creates a successor, a temporary slot at the end of the WAL that can replace this slot, and
+    /// returns its position. Returns `None` if the slot must be advanced instead.
     pub async fn create_successor(&mut self) -> Result<Option<Lsn>, PgError> {
         if successor::is_possible(&mut self.connection, &self.slot).await? {
             match successor::create(&mut self.connection, &self.slot).await {
@@ -94,8 +94,8 @@ impl HeldSlot {
         Ok(self.successor)
     }
 
-    /// Replaces the slot with its successor, whose position must be confirmable. Returns `false` if
-    /// the server refused a step, so that the slot was advanced to that position instead.
+    /// Replaces the slot with its successor, whose position must be safe to confirm. Returns `false` if
+    /// the server refused a step, in which case the slot was advanced to that position instead.
     pub async fn replace(&mut self, config: &Config) -> Result<bool, WalError> {
         let Some(position) = self.successor.take() else {
             return Ok(false);

@@ -48,7 +48,8 @@ impl Prober {
         }
     }
 
-    /// Returns the Relation messages of a table or of a root and its partition, and the row's header.
+    /// Returns pgoutput's messages for the probe's row: the Relation messages of its table (or of a
+    /// root and its partition), and the first five bytes of the row message.
     pub(super) async fn messages(&mut self, probe: &Probe) -> Option<Vec<Vec<u8>>> {
         let query = format!(
             "SELECT CASE WHEN kind = 'R' THEN data ELSE substr(data, 1, 5) END FROM {} ORDER BY ordinality LIMIT 3",
@@ -65,7 +66,7 @@ impl Prober {
         self.run(&query, &probe.commit, &rest).await?.pop()
     }
 
-    /// Returns `None` if the slot should decode the row instead.
+    /// Runs a probe within the time budget. Returns `None` if the slot reader should decode the row instead.
     async fn run<T: FromField>(
         &mut self,
         query: &str,
@@ -100,7 +101,8 @@ impl Prober {
             current_slot(slot)
         );
         connection.execute(&sql, &[&copy]).await?;
-        // From any other position, a result without messages would not prove an unpublished row.
+        // The copy must be exactly at the commit. Otherwise an empty result would not prove that the
+        // row is unpublished.
         let position = advance_slot(&mut connection, &copy, commit.start).await?;
         if position != commit.start {
             let what = format!(

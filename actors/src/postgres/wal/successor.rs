@@ -25,19 +25,20 @@ use crate::{
     },
 };
 
-/// A replacement needs two slots. The other two are a margin for other clients.
+/// Free slots required for a replacement: two for the replacement itself, and two as a margin for other clients.
 const FREE_SLOTS_MIN: u32 = 4;
 
 /// The longest name that PostgreSQL does not truncate.
 const NAME_BYTES_MAX: usize = 63;
 
-/// Creating a slot waits for the transactions that have written. It blocks none of them.
+/// Timeout for creating a slot, which waits for open write transactions but blocks none of them.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A transaction that overlaps the creation can keep the first marker from moving the restart LSN.
+/// Maximum number of marker slots to create. A transaction that overlaps the successor's creation can
+/// keep the first marker from moving the restart LSN.
 const MARKERS_MAX: u32 = 3;
 
-/// The column exists from PostgreSQL 17 on.
+/// Whether slot `s` is a failover slot. The row is read as JSON, because the column exists only from PostgreSQL 17 on.
 const IS_FAILOVER: &str = "coalesce((to_jsonb(s) -> 'failover')::bool, false)";
 
 fn successor_name(connection: &Connection, slot: &str) -> String {
@@ -116,8 +117,8 @@ pub(super) async fn discard(connection: &mut Connection, slot: &str) -> Result<(
     connection.execute(sql, &[&successor]).await
 }
 
-/// Replaces the slot with the successor, whose position must be confirmable. Returns `false` if the
-/// server refused a step. Only after an error may a stand-in remain.
+/// Replaces the slot with the successor, whose position must be safe to confirm. Returns `false` if the
+/// server refused a step. A stand-in slot can remain only if this returns an error.
 pub(super) async fn replace(
     config: &Config,
     connection: &mut Connection,
@@ -134,7 +135,8 @@ pub(super) async fn replace(
     };
     tracing::info!(slot, %error, "cannot replace the slot");
     if error.error_code() == &SLOT_MISSING {
-        // Another client has dropped the stand-in, or the slot, which must then not come back.
+        // Another client has dropped the stand-in or the slot. Drop the stand-in, so that a dropped
+        // slot is not recreated from it.
         catalog::drop_slot(connection, &stand_in_name(slot), false).await?;
     }
     finish_replacement(config, connection, slot).await?;
@@ -146,7 +148,7 @@ async fn swap(config: &Config, connection: &mut Connection, slot: &str) -> Resul
     let persist = copy_sql(&successor, &stand_in);
     let swap = drop_sql(slot) + &copy_sql(&successor, slot);
     if is_failover(connection, slot).await? != Some(true) {
-        // One request keeps the time without the slot short.
+        // Send one request, to keep the time during which the slot does not exist short.
         let all = format!("{persist}{swap}{}", drop_sql(&stand_in));
         return connection.batch_execute(&all).await;
     }

@@ -138,7 +138,8 @@ impl CaVerifier {
             && roots.any(|root| Some(root.subject_public_key_info.as_ref()) == key)
     }
 
-    /// Fails if there is a revocation list, for the certificates that cannot be checked against it.
+    /// Fails if a revocation list is configured. Call this for a certificate that cannot be checked
+    /// against such a list.
     fn reject_revocation_lists(&self) -> Result<(), Error> {
         if self.trust.revoked.is_empty() {
             return Ok(());
@@ -191,7 +192,8 @@ fn parse(certificate: &[u8]) -> Option<X509Certificate<'_>> {
     rest.is_empty().then_some(certificate)
 }
 
-/// Checks what webpki does not check for an intermediate CA of a version 1 certificate.
+/// Returns whether an intermediate CA may sign a version 1 certificate: it has no name constraints, and
+/// its key usage allows signing certificates. webpki does not check this.
 fn may_sign_version1(certificate: &[u8]) -> bool {
     parse(certificate).is_some_and(|it| {
         let usage = it.key_usage();
