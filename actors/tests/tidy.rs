@@ -511,7 +511,7 @@ fn single_crate_tests_use_the_same_features_as_the_workspace_build() {
     assert_no_violations(rule, &breaks);
 }
 
-/// The `dist` profile inherits each override of the release profile unless it names the crate too.
+/// The `dist` profile inherits each per-crate override of the release profile, unless it overrides that crate too.
 #[test]
 fn the_dist_profile_resets_every_lowered_optimisation_level() {
     let manifest = read("Cargo.toml");

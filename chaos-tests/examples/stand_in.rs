@@ -112,7 +112,7 @@ fn read_log(dir: &Path) -> Result<Vec<Record>> {
     let is_end = |record: &Record| record.text.starts_with("COMMIT");
     let is_of_ledger = |record: &Record| record.text.starts_with("table public.ledger:");
     let end = if env::var("STAND_IN_BUG").as_deref() == Ok("torn") {
-        // Act as if every kill hit inside a ledger transaction. Fewer than half would by chance.
+        // Act as if every kill happened inside a ledger transaction. By chance, fewer than half of the kills would.
         records.iter().rposition(is_of_ledger)
     } else {
         Some(records.iter().rposition(is_end).map_or(0, |at| at + 1))
@@ -184,7 +184,7 @@ async fn follow(node: &Node, url: &str) -> Result<()> {
     }
 }
 
-/// Widens the window so that a kill occasionally lands in it.
+/// Sleeps between two steps, so that a kill occasionally happens between them.
 async fn pause_for_a_kill() {
     tokio::time::sleep(Duration::from_millis(150)).await;
 }

@@ -40,7 +40,7 @@ use crate::{
 /// The built-in statement templates.
 const TEMPLATES: &str = include_str!("migration/templates.sql");
 
-/// Before `source add`, and again before `upgrade start`, a round sends this fraction of `--steps`.
+/// A round runs `--steps / EARLY_DIVISOR` steps before `source add`, and again before `upgrade start`.
 const EARLY_DIVISOR: u32 = 4;
 
 const CHECKS_PER_REPLICA: u32 = 4;
@@ -85,7 +85,7 @@ pub struct Report {
     switchovers: u64,
     /// Checks that found a partial replica equal to its source.
     equal_replicas: u64,
-    /// The diagnostics of partial replicas that halted for an object which their initial copy has omitted.
+    /// The diagnostics of partial replicas that halted because they need an object that their initial copy omitted.
     missing_objects: Vec<String>,
     /// Messages that succeeded on both databases.
     succeeded: u64,
@@ -220,7 +220,7 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Sends `count` messages that may precede `milestone`, and commits them.
+    /// Sends `count` random SQL messages that are allowed before `milestone`, and commits them.
     async fn send_random(
         &mut self,
         generator: &mut Generator<'_>,

@@ -59,10 +59,11 @@ const FIRST_DUMP_FAULTS_MAX: u32 = 6;
 /// of dump rows in a long run.
 const RESYNC_KIB_PER_SECOND: u32 = 40;
 
-/// With this many pages left, a rate-limited dump outlasts the next schema change and its delay.
+/// A rate-limited dump with this many pages left is still running when the next fault is injected.
 const PAGES_LEFT_MIN: u64 = 12;
 
-/// Rows of `accounts` per KiB/s of the first dump's rate limit, which makes it last about a minute.
+/// The first dump's rate limit in KiB/s is the row count of `accounts` divided by this number. The
+/// dump then takes about a minute.
 const ROWS_PER_KIB_PER_SECOND: u32 = 120;
 
 /// Options of the `sink` scenario.
@@ -279,7 +280,7 @@ impl Run<'_> {
             self.report.faults_after_first_dump += 1;
             self.report.faults_in_resync += u32::from(is_dumping);
         }
-        // Otherwise the next fault can hit the recovery.
+        // Usually wait for the sink to recover. In the other rounds, the next fault can hit it during its recovery.
         if self.random.random_ratio(3, 4) {
             let healed = Instant::now();
             self.until_written().await?;
@@ -292,7 +293,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Must run before each fault, because a killed process loses its peak.
+    /// Records the nodes' peak memory use. Must run before each fault, because the value is lost when a node is killed.
     fn note_memory(&mut self) -> Result<()> {
         for node in &self.deployment.cluster.nodes {
             let peak = &mut self.report.node_peak_rss_mib;

@@ -44,7 +44,7 @@ pub(crate) struct FakeClusterState {
     pub(crate) publication: watch::Sender<Option<u32>>,
     /// Whether the cluster state supports storing the publication's OID.
     pub(crate) keeps_publication: AtomicBool,
-    /// The number of attempts to store it that will fail.
+    /// The number of upcoming attempts to store the publication's OID that will fail.
     pub(crate) keep_failures: AtomicUsize,
 }
 

@@ -64,7 +64,7 @@ fn losing_the_lease_mid_transaction_leaves_no_partial_transaction() {
         harness
             .sql("INSERT INTO t SELECT i, repeat('x', 100) FROM generate_series(1, 200000) i")
             .await;
-        // Each poll lets one change log queue's worth through, at most a third of the transaction.
+        // Each poll lets the change log write its queued batches, which hold at most a third of the transaction.
         let a_part = async || {
             memory.release();
             memory.hold();

@@ -27,7 +27,7 @@ use crate::support::{
     wait::{watch_for, with_timeout},
 };
 
-/// Writes WAL without captured changes, and returns its end minus the attestation threshold.
+/// Writes WAL without captured changes. Returns the end of that WAL minus 1 MiB; see `minus_attest_threshold`.
 async fn write_uncaptured_wal(harness: &Harness) -> Lsn {
     harness
         .sql("CREATE TABLE IF NOT EXISTS elsewhere (v text)")
@@ -38,7 +38,8 @@ async fn write_uncaptured_wal(harness: &Harness) -> Lsn {
     minus_attest_threshold(harness.wal_end().await)
 }
 
-/// Progress of less than 1 MiB beyond the committed positions is not recorded at once.
+/// Subtracts 1 MiB. The agent does not immediately record smaller progress beyond the committed
+/// positions in the cluster state.
 const fn minus_attest_threshold(end: Lsn) -> Lsn {
     Lsn(end.0 - (1 << 20))
 }
@@ -61,8 +62,8 @@ fn the_slot_advances_only_as_consumers_commit() {
         wait_for(&agent, AgentState::Following).await;
         let last = cluster.consume_all();
         watch_for(agent.status(), |status| status.confirmed_lsn >= last.lsn).await;
-        // The table is now idle, so the slot advances over the remaining WAL once that has been
-        // attested.
+        // The table is now idle. The slot advances over the remaining WAL once the cluster state
+        // records that everything before its end has been consumed.
         let end = write_uncaptured_wal(&cluster.harness).await;
         let freed = watch_for(agent.status(), |status| status.confirmed_lsn >= end).await;
         assert!(freed.confirmed_lsn <= freed.durable_lsn);

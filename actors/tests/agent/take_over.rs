@@ -108,7 +108,7 @@ fn a_killed_agent_and_a_hung_one_are_replaced() {
         cluster
             .sql("INSERT INTO t SELECT i, repeat('x', 1000) FROM generate_series(21, 20000) i")
             .await;
-        // Only a walsender shows up as the slot's holder.
+        // Do not switch to the WAL reader, because `holder` finds only a walsender that streams the slot.
         let mut spec = cluster.spec(0, 4);
         spec.limits.read_log_above = u64::MAX;
         let newest = cluster.start_with(0, spec);

@@ -220,7 +220,7 @@ fn only_types_without_a_binary_format_are_sent_as_text() {
             .await;
             let agent = odd.start(limits.clone());
             odd.caught_up().await;
-            // A type that contains such a type has a send function, but calling it fails.
+            // `pairs` has a send function, but calling it fails, because the nested `aclitem` has no binary format.
             odd.run(
                 "ALTER TABLE t ADD p pairs; \
                  INSERT INTO t VALUES (2, NULL, ARRAY[(7, 'postgres=r/postgres')::pair])",

@@ -41,8 +41,8 @@ fn assert_is(error: ReadError, code: &str, policy: RangeRetryPolicy) {
     );
 }
 
-/// Asserts that the read was aborted for WAL replay. The server cancels the statement. It cannot do
-/// so in the middle of a row, and then we terminate the session.
+/// Asserts that the read was aborted because it blocked WAL replay. Normally the server cancels the
+/// statement. It cannot while it is sending a row, and pgcapture then terminates the session.
 fn assert_aborted_for_replay(error: &ReadError) {
     let code = error.error_code().code;
     assert!(
@@ -134,7 +134,7 @@ async fn a_recovery_conflict_aborts_the_range() {
     for reader in &mut readers {
         assert_aborted_for_replay(&read_remaining(reader).await.unwrap_err());
     }
-    // The same for a lock conflict: the readers stay idle while the table is dropped.
+    // Idle readers must not block replay with their locks either. They stay idle while the table is dropped.
     harness
         .run(&["INSERT INTO t SELECT i, repeat('x', 60000) FROM generate_series(4, 1000) i"])
         .await;

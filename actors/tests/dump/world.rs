@@ -181,7 +181,7 @@ pub(crate) async fn plan(replica: &Replica, name: &str) -> TablePlan {
     replica.plan(&[name.to_owned()]).await.unwrap()
 }
 
-/// Plans `name` and returns the single heap that it resolves to.
+/// Plans a dump of `name` and returns the single physical table that the name resolves to.
 pub(crate) async fn table(replica: &Replica, name: &str) -> DumpTable {
     let mut plan = plan(replica, name).await;
     assert!(plan.problems.is_empty(), "{:?}", plan.problems);
@@ -234,7 +234,7 @@ pub(crate) async fn read_remaining(reader: &mut RangeReader) -> Result<Vec<Chang
     Ok(changes)
 }
 
-/// A rate limit in bytes per second that is never reached, but still gives small steps of 16 KiB.
+/// A rate limit in bytes per second. The tests never reach it, but it makes the reader fetch 16 KiB at a time.
 const RATE: u64 = 8 << 20;
 
 /// Adds a rate limit to the request, so that the range is fetched in steps.

@@ -206,8 +206,8 @@ async fn dumped_rows_match_the_stream_in_text_format() {
     assert_eq!(count(&rows, "kinds"), 3);
 }
 
-/// Columns whose types have a binary form only if PostgreSQL sends one: geometric types, network
-/// types, arrays and the like.
+/// Columns that may stay in text format, because pgcapture does not convert their types to binary:
+/// geometric types, network types, arrays and the like.
 const UNCOMMON_TYPE_COLUMNS: &[&str] = &[
     "d", "e", "f", "g", "h", "l", "m", "n", "p", "q", "r", "s", "t", "u", "v", "w", "x", "y", "z",
     "aa", "ac", "ah", "am", "at", "au", "av", "aw", "ax",

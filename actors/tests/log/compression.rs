@@ -29,7 +29,7 @@ fn open(directory: &Path, compresses: bool) -> Result<Arc<EmbeddedLog>, LogError
     )
 }
 
-/// Appends the ten transactions of an epoch, and returns the bytes that they take.
+/// Appends ten transactions in `epoch`, and returns the number of bytes by which the log grew.
 async fn write(directory: &Path, compresses: bool, epoch: u64) -> u64 {
     let log = open(directory, compresses).unwrap();
     let before = log.tail().borrow().offset;

@@ -1,4 +1,4 @@
-//! Reads that several readers share.
+//! Tests of `SharedReads`, which lets several readers share one read of a change log.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 #[tokio::test(start_paused = true)]
 async fn a_read_that_no_reader_polls_releases_its_memory() {
     let wait = Duration::from_mins(1);
-    // There is room for one of these reservations at a time.
+    // The budget allows only one reservation of 800 bytes at a time.
     let budget = MemoryBudget::new(MemoryLimit(1_600));
     let reads = SharedReads::new(|_| true);
     let read = || {

@@ -57,8 +57,8 @@ async fn every_built_in_type_is_sent_as_the_server_sends_it() -> Result<()> {
     Ok(())
 }
 
-/// The reader sees only the catalog after the change, and most of these changes leave no trace of
-/// the old definition there. Each earlier row must be decoded with that definition, or fall back.
+/// The WAL reader sees the catalog only as it is after the DDL, which usually leaves no trace of the old table
+/// definition. It must decode earlier rows with the old definition, or fall back to the slot.
 #[tokio::test]
 async fn rows_that_are_older_than_the_catalog_are_never_guessed() -> Result<()> {
     let mut both = Harness::start(TABLES).await?;

@@ -147,8 +147,8 @@ async fn finds_late_entries_of_a_fenced_producer(pulsar: &Pulsar) {
     assert_topic_contents(pulsar, topic, 3).await;
 }
 
-/// A writer without a state topic dies while its claim is in flight, so the topic ends with a stale
-/// claim.
+/// A writer without a state topic starts by writing a claim, a record of where it found the topic's end. Here the
+/// writer dies while its claim is in flight, so the topic ends with an outdated claim.
 async fn finds_late_entries_behind_an_abandoned_claim(pulsar: &Pulsar) {
     let (topic, url) = ("claimed", pulsar.topic("claimed"));
     let beside_old_nodes = PulsarLogOptions {

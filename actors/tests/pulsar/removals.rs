@@ -180,7 +180,7 @@ async fn the_state_topic_proves_a_loss_after_the_go_program_has_taken_over() {
     assert_eq!(read_after(&log, 3).await, Ok(checkpoints(4..=5, 2)));
 }
 
-/// Topics written by release 0.2 can have such a missing range where the broker rejected an entry.
+/// Release 0.2 could leave a missing range inside a topic when the broker rejected an entry.
 #[tokio::test]
 async fn a_missing_range_inside_a_topic_reports_the_position_after_it() {
     let Some(pulsar) = shared().await else { return };

@@ -23,21 +23,21 @@ const ROLES: &str =
 /// The schema that every round starts with.
 const SCHEMA: &str = include_str!("schema.sql");
 
-/// Selects the statements that give the foreign keys of partitions their present names, parents first. `pg_dump` loses
-/// these names, and a detached partition shows them again.
+/// Generates statements that restore the current names of the partitions' foreign keys, parents
+/// first. `pg_dump` omits these names, but they become visible when a partition is detached.
 const KEY_NAMES: &str = "SELECT format('UPDATE pg_constraint c SET conname = %L FROM pg_constraint p \
       WHERE p.oid = c.conparentid AND c.conrelid = %L::regclass AND p.conrelid = %L::regclass AND p.conname = %L', \
       c.conname, c.conrelid::regclass, p.conrelid::regclass, p.conname) \
      FROM pg_constraint c JOIN pg_constraint p ON p.oid = c.conparentid AND p.conrelid <> c.conrelid \
      WHERE c.contype = 'f' ORDER BY (SELECT count(*) FROM pg_partition_ancestors(c.conrelid))";
 
-/// Selects the statements that mark the keys of former partitions as inheritable, which `pg_dump` also loses. PostgreSQL
-/// cannot drop such a key once its table has a child.
+/// Generates statements that mark the keys of former partitions as inheritable, a flag that
+/// `pg_dump` omits. PostgreSQL cannot drop an inheritable key once its table has a child.
 const INHERITABLE_KEYS: &str = "SELECT format('UPDATE pg_constraint SET connoinherit = false \
       WHERE conrelid = %L::regclass AND conname = %L', conrelid::regclass, conname) \
      FROM pg_constraint WHERE contype IN ('p', 'u', 'f') AND NOT connoinherit";
 
-/// Selects the statements that drop the defaults which a restore lets a table inherit from its grandparent.
+/// Generates statements that drop the column defaults that a restored table wrongly inherits from its grandparent.
 const DROPPED_DEFAULTS: &str = "SELECT format('ALTER TABLE ONLY %s ALTER %I DROP DEFAULT', attrelid::regclass, attname) \
      FROM pg_attribute JOIN pg_class ON oid = attrelid WHERE relkind = 'r' AND relpersistence <> 't' \
       AND NOT relispartition AND attinhcount > 0 AND NOT (atthasdef OR attisdropped) AND attidentity = ''";
@@ -175,8 +175,8 @@ impl Deployment {
         let expected = self.control.send(message, Duration::ZERO).await?;
         let undone = Message::new(message.session, format!("{}; SELECT 1 / 0", message.sql));
         let actual = match &expected {
-            // Not blocking is acceptable, but the message must then be rolled back, as it is in the
-            // control database.
+            // The message was blocked and cancelled in the control database. It need not block in
+            // the captured database, so `undone` appends an error that rolls it back there too.
             Outcome::Blocked => match self.captured.send(&undone, Duration::ZERO).await? {
                 Outcome::Failed { .. } => Outcome::Blocked,
                 other @ (Outcome::Succeeded(_) | Outcome::Blocked | Outcome::Hung) => other,
@@ -233,7 +233,7 @@ impl Deployment {
                 self.partial_replica().add().await
             }
             Milestone::CheckReplica => {
-                // The first replica precedes all random statements, so it has every object that they need.
+                // The first replica is added before any random statement runs, so it must not lack an object.
                 self.missing_object = self.partial_replica().check(self.replica_count > 1).await?;
                 Ok(())
             }

@@ -26,7 +26,7 @@ const INDEX_HEADINGS: &str = "SELECT format('Name: %s; Schema: %s;', \
      JOIN pg_namespace n ON n.oid = t.relnamespace LEFT JOIN pg_constraint ON conindid = i.oid AND contype <> 'f' \
      ORDER BY i.oid";
 
-/// The same for foreign keys, in the order in which their triggers fire.
+/// Like `INDEX_HEADINGS`, for foreign keys, in the order in which their triggers fire.
 const FOREIGN_KEY_HEADINGS: &str = "SELECT format('Name: %s %s; Type: FK CONSTRAINT; Schema: %s;', relname, conname, nspname) \
      FROM pg_constraint c JOIN pg_class t ON t.oid = conrelid JOIN pg_namespace n ON n.oid = relnamespace \
      WHERE contype = 'f' ORDER BY (SELECT min(tgname::text) FROM pg_trigger WHERE tgconstraint = c.oid)";
@@ -65,8 +65,8 @@ impl Dump {
         Self(without_psql_commands.collect::<Vec<_>>().join("\n"))
     }
 
-    /// Gives the indexes and foreign keys the order that they have in a database. It decides which index
-    /// a foreign key uses, and which foreign key acts first.
+    /// Sorts the dump's indexes and foreign keys into their order of creation in `database`. That
+    /// order decides which index a foreign key uses, and which foreign key acts first.
     pub(super) async fn with_key_order(mut self, server: &Server, database: &str) -> Result<Self> {
         let session = server.session(database).await?;
         for query in [INDEX_HEADINGS, FOREIGN_KEY_HEADINGS] {

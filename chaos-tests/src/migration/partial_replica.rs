@@ -60,8 +60,8 @@ impl PartialReplica<'_> {
             .map(drop)
     }
 
-    /// Waits until the replica equals the source. If `may_lack_objects`, it may instead halt for an object
-    /// that its initial copy has omitted. The diagnostic is then returned.
+    /// Waits until the replica equals the source. If `may_lack_objects` is set, the replica may instead halt because it
+    /// needs an object that its initial copy omitted. Its diagnostic is then returned.
     pub(super) async fn check(&self, may_lack_objects: bool) -> Result<Option<String>> {
         let source = self.source.session(DATABASE).await?;
         source

@@ -20,8 +20,8 @@ pub enum Delivery {
 #[derive(Clone, Debug)]
 enum Stored {
     Cell(Cell),
-    /// The value is in the row that the delete of this key and version removed. It is looked up at
-    /// the end, because that delete can be in a partition that has not been read yet.
+    /// An unchanged TOASTed value after a key change: the key and version of the old row's delete. It is looked up at
+    /// the end, because the delete can be in a partition that has not been read yet.
     Moved(i64, u128),
 }
 
@@ -197,7 +197,7 @@ impl TableCopy {
 
     fn resolve(&self, row: &Row, column: &str) -> Cell {
         let mut stored = find(row, column);
-        // The limit ends a cycle, which only invalid events can form.
+        // Bound the loop, because invalid events can form a cycle of `Moved` references.
         for _ in 0..=self.deleted.len() {
             match stored {
                 Some(Stored::Cell(cell)) => return cell.clone(),

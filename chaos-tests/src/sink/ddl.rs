@@ -26,24 +26,24 @@ enum Kind {
 #[derive(Debug)]
 pub(super) struct Change {
     pub(super) sql: String,
-    /// Whether existing rows get a column under a new name, for which JSON has no event.
+    /// Whether the change adds or renames a column. The JSON formats have no event that updates existing rows for it.
     pub(super) names_column: bool,
-    /// Whether a name now means another table. Only ClickHouse notices that across a restart.
+    /// Whether the change renames or replaces a table. Only the ClickHouse sink detects that across a restart.
     pub(super) names_table: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct Migrations {
     kinds: Deck<Kind>,
-    /// The table that currently changes.
+    /// The table that the current schema changes apply to.
     pub(super) table: String,
-    /// Its newest column, unless that was dropped.
+    /// The newest column of `table`, or `None` if that column was dropped.
     column: Option<String>,
     name_count: u32,
 }
 
 impl Migrations {
-    /// Also returns the SQL that creates the first table.
+    /// Returns the generator of schema changes, and the SQL that creates the first table.
     pub(super) fn new() -> (Self, String) {
         let mut migrations = Self {
             kinds: Deck::of(&[]),

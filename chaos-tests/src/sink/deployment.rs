@@ -175,7 +175,8 @@ impl Deployment {
         .map(drop)
     }
 
-    /// The owner wakes up in the middle of its work, while its successor writes to the target.
+    /// Freezes the source's owner until another node has taken over. The old owner then resumes in
+    /// the middle of its work, while the new owner writes to the target.
     async fn freeze(&self, owner: usize, outage: Duration) -> Result<()> {
         let node = self.cluster.node(owner);
         node.signal(Signal::STOP)?;

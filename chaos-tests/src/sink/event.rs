@@ -28,9 +28,9 @@ pub enum Op {
 pub struct Event {
     pub op: Op,
     pub version: u128,
-    /// 0 outside Kafka.
+    /// The Kafka partition, or 0 for other targets.
     pub partition: i64,
-    /// 0 in an event that concerns the whole table.
+    /// The row's key, or 0 in an event that concerns the whole table.
     pub key: i64,
     /// The previous key, in the insert of a key change.
     pub old_key: Option<i64>,

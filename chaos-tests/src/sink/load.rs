@@ -14,7 +14,7 @@ use crate::task_group::PhaseSignal;
 /// Number of writer connections. Each has its own keys, so writers cannot deadlock.
 pub(super) const WRITERS: u32 = 2;
 
-/// Gets only inserts, and is empty when the sink is added.
+/// A table that gets only inserts, and is empty when the sink is added.
 pub(super) const JOURNAL: &str = "journal";
 
 /// The tables that only the first dump may include. A later dump would hide their lost changes.
@@ -23,7 +23,7 @@ pub(super) const NEVER_RESYNCED: [&str; 2] = ["public.accounts", "public.journal
 /// The tables that are never truncated or replaced.
 pub(super) const STABLE: [&str; 4] = ["accounts", JOURNAL, ARCHIVE.name, DOCUMENTS.name];
 
-/// Its rows only advance the sink's position, and are not compared.
+/// A table whose rows serve only to advance the sink's position. They are not compared.
 pub(super) const MARKS: &str = "marks";
 
 /// The table that the scenario resyncs repeatedly.
@@ -42,7 +42,7 @@ const TOASTED_EVERY: u32 = 11;
 /// Half of the writes go to this many keys, so that a batch often changes a key several times.
 const HOT_KEYS: u32 = 24;
 
-/// Journal rows of a large transaction. They exceed a webhook's batch.
+/// The number of rows that a large transaction inserts into `journal`: more than fit in one webhook batch.
 const LARGE_TRANSACTION_ROWS: u32 = 1_500;
 
 /// A table that gets inserts, updates and deletes. A key change negates the key.

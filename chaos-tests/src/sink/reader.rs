@@ -166,8 +166,8 @@ fn webhook_copies(
     Ok(copies)
 }
 
-/// Checks a table's events in the order of its files. The copy gets only the counter, because
-/// the documented query rebuilds the rows.
+/// Checks a table's events in the order of its Parquet files. Only the key and the column `COUNTER`
+/// are read here, because the query in `docs/sink-files.md` rebuilds the full rows.
 async fn parquet_copy(
     duckdb: &mut DuckDb,
     table: &str,

@@ -15,7 +15,7 @@ use crate::checkers::findings::Findings;
 /// The column that every update increments.
 pub(super) const COUNTER: &str = "n";
 
-/// The order of the fields sorts the events of a key by version.
+/// One event of a key. The field order makes the derived `Ord` sort by key and then by version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Step {
     key: i64,
@@ -60,7 +60,8 @@ impl Sequences {
         });
     }
 
-    /// Applies only to a table that was never truncated or replaced.
+    /// Reports events that cannot follow the previous event of their key. Valid only for a table
+    /// that was never truncated or replaced.
     pub fn check(&self, table: &str, findings: &mut Findings) {
         let describe = |it: &Step| format!("{:?} {:024x} n={:?}", it.op, it.version, it.counter);
         for (previous, step) in self.0.iter().zip(self.0.iter().skip(1)) {

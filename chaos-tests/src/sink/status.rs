@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::Value;
 
-/// The bits of a position's LSN below the source's incarnation.
+/// Mask for the WAL position in a checkpoint's LSN. The upper 12 bits hold the source's incarnation.
 const WAL_BITS: u64 = (1 << 52) - 1;
 
 #[derive(Debug, Deserialize)]
@@ -18,7 +18,7 @@ pub struct Sink {
 
 #[derive(Debug, Deserialize)]
 struct Stale {
-    /// `None` for all tables.
+    /// The stale table, or `None` if all tables are stale.
     table: Option<String>,
 }
 

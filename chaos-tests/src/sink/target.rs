@@ -19,7 +19,7 @@ use super::ddl::Change;
 /// The topic prefix, database or key prefix in the target.
 pub(super) const PREFIX: &str = "shop";
 
-/// Shorter than the default, so that faults often hit a commit.
+/// A flush interval shorter than the default, so that faults often hit the sink while it commits files.
 const FILES_OPTIONS: &str = "--option flush_interval=500ms";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -66,7 +66,8 @@ const PROXY: &str = "org.apache.pulsar.proxy.server.ProxyServiceStarter --config
 const PERF: &str = "org.apache.pulsar.testclient.PulsarPerfTestTool /dev/null produce --rate 100000000 \
                     --compression ZSTD --batch-max-messages 1000 --batch-time-window 10 --max-outstanding 16000";
 
-/// By default, these timers wake an idle broker every 5 and 10 ms. Benchmarks keep the defaults.
+/// Broker settings that disable or slow two timers, which by default wake an idle broker every 5
+/// and 10 ms. Benchmarks keep the defaults.
 const SLOW_TIMERS: &str =
     "metadataStoreBatchingEnabled=false\nmanagedLedgerCacheEvictionIntervalMs=500\n";
 

@@ -51,7 +51,7 @@ pub(crate) const USER: &str = "postgres";
 /// The name of the process and of its log file.
 const NAME: &str = "postgres";
 
-/// Environment variable with the directory that holds the servers' files instead of the temporary one.
+/// Environment variable with a directory for the servers' files, to use instead of the system's temporary directory.
 pub(crate) const PARENT_DIRECTORY: &str = "PGCAPTURE_TEST_POSTGRES_DIR";
 
 /// Default settings: listen on loopback, allow logical decoding and skip fsync. Written data

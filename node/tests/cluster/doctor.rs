@@ -24,7 +24,7 @@ async fn the_last_node_of_a_cluster_still_checks_the_source() -> Result<()> {
     let nodes: std::collections::BTreeSet<_> = disks.map(|it| it["subject"].to_string()).collect();
     assert_eq!(nodes.len(), 3, "{report:#?}");
 
-    // The third node goes first, so that no quorum can move the source from its frozen owner.
+    // Kill the third node first, so that no quorum is left to move the source away from its frozen owner.
     cluster.nodes[(other + 1) % 3].kill().await?;
     cluster.node(owner).signal(Signal::STOP)?;
     let node = cluster.node(other);
@@ -69,7 +69,7 @@ async fn certificate_files_that_would_lock_a_node_out_are_found() -> Result<()> 
     fs::write(certs.file("n2.key"), "not a key")?;
     until_found(&nodes[0], &only, "D39 error cannot be loaded").await?;
 
-    // The open connection between the nodes outlasts the replacement.
+    // Replace n2's certificate with one from another CA. The nodes' existing connection stays open.
     foreign
         .run("cert issue n2 --host localhost --dir $FOLDER")
         .await?;

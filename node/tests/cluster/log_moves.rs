@@ -146,8 +146,8 @@ async fn a_lagging_consumer_survives_change_log_moves_and_owner_failures() -> Re
         move_to(third, log).await?;
         numbers.more().await?;
     }
-    // The slot has not waited for the slow consumer. The changes that it lacks are on the previous
-    // owner's disk.
+    // The slot has advanced past the slow consumer's position. The changes that this consumer has
+    // not read are only on the previous owner's disk.
     cluster.move_source(second, first).await?;
     cluster.node(first).until_state(SOURCE, "following").await?;
     visit(third, 3, 4).await?;

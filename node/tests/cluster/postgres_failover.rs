@@ -1,5 +1,5 @@
-//! PostgreSQL fails over while the source changes its owner. The consumer of `fail_over` acknowledges nothing, so no committed position shows
-//! how far the previous owner had delivered.
+//! PostgreSQL fails over while the source moves to another node. The consumer in `fail_over` acknowledges nothing, so
+//! no committed position tells the new owner which changes were already delivered.
 
 use std::time::Duration;
 
@@ -19,12 +19,12 @@ use crate::{
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Standby {
     Lagging,
-    /// Lagging since a clean restart of the primary.
+    /// The standby has received no WAL since a clean restart of the primary.
     Restarted,
     CaughtUp,
-    /// Caught up with a primary that shuts down cleanly.
+    /// The standby is caught up, and the primary shuts down cleanly.
     Complete,
-    /// Listed in `synchronized_standby_slots`.
+    /// The standby's slot is listed in `synchronized_standby_slots`.
     Synchronized,
 }
 
@@ -32,7 +32,7 @@ enum Standby {
 enum Owner {
     Killed,
     Stopped,
-    /// Killed with a second node, after which the third is recovered as a single node.
+    /// The owner and a second node are killed. The third node is then recovered as a single node.
     Lost,
 }
 

@@ -99,7 +99,7 @@ async fn a_surviving_node_recovers_the_cluster_and_other_nodes_join_it() -> Resu
     first.start_again().await?;
     second.start_again().await?;
     first.run(HEALTHY).await?;
-    // They join as learners and become voters once they have caught up.
+    // The two nodes join as Raft learners and become voters once they have caught up.
     let all_vote = |members: &Value| {
         let members = members.as_array().into_iter().flatten();
         members.filter(|it| it["role"] == "voter").count() == 3

@@ -33,7 +33,7 @@ async fn a_slow_leader_disk_causes_no_election_storm() -> Result<()> {
     assert!(syncs[leading].control_file("was_slow").exists());
     let terms = after - before;
     assert!(terms <= ELECTIONS_MAX, "{terms} terms with a slow leader");
-    // The same holds when every disk is slow.
+    // There must be no election storm either when every node's disk is slow.
     for syncs in &syncs {
         fs::write(syncs.control_file("slow"), "150")?;
     }

@@ -38,7 +38,7 @@ async fn a_cutover_survives_a_node_failure_and_a_lagging_consumer() -> Result<()
     cluster.move_source(other, owner).await?;
     cluster.server.sql("INSERT INTO t VALUES (3)").await?;
     take_in_order(&mut consumer, 1, 3).await?;
-    // Only the previous owner has this consumer's first change.
+    // After this seek, the consumer's first change is only in the previous owner's change log.
     cluster
         .node(other)
         .run("consumer seek shop/away --to earliest --yes")
@@ -69,7 +69,7 @@ async fn an_owner_that_cannot_lift_the_fence_is_unhealthy_and_hands_the_source_o
     let waiting = "FROM pg_stat_activity WHERE wait_event = 'transactionid'";
     new.until(&format!("SELECT count(*) {waiting}"), "1")
         .await?;
-    // The server still passes the nodes' probes.
+    // Block connections to the database only. The server stays up, so it still passes the nodes' probes.
     let admin = cluster.server.session("template1").await?;
     admin
         .sql("ALTER DATABASE postgres ALLOW_CONNECTIONS false")

@@ -166,8 +166,8 @@ async fn a_stream_continues_on_another_node_when_its_owner_is_killed() -> Result
     let has_moved = |slots: &Value| slots[0]["owner"] != "n1" && slots[0]["state"] == "following";
     shell.until("slot ls $THIRD", has_moved).await?;
     wait_for_more_orders(&tail).await?;
-    // A command that names the first node, as is the default, uses the next node, provided that
-    // `dev` lists its running nodes in time.
+    // Commands connect to the first node by default. With that node down, they use the next one if
+    // `dev` lists its running nodes in time, so retry.
     let is_listed = |slots: &Value| slots[0]["source"] == "orders";
     shell.until("slot ls", is_listed).await?;
     shell.until("cluster status", Value::is_object).await?;

@@ -101,7 +101,7 @@ async fn every_documented_benchmark_command_runs() -> Result<()> {
         measurements.retain(|line| !line.starts_with("sink "));
     }
     let shell = shell()?;
-    // They spend most of their time waiting for servers and nodes.
+    // Run several benchmarks at once, because they spend most of their time waiting for servers and nodes.
     let running = stream::iter(&measurements).map(|line| measure(&shell, line));
     running
         .buffer_unordered(AT_ONCE)

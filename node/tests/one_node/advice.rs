@@ -80,7 +80,7 @@ async fn accepting_a_gap_names_the_consumers_that_are_not_notified() -> Result<(
     let mut legacy = node.join("shop/it's old", &[]).await?;
     let notified = node.join("shop/new", &[("Gaps", true.into())]).await?;
     notified.close().await?;
-    // These consumers are only named like the subscriptions of a sink and a replica.
+    // `sink.mine` and `replica:mine` are ordinary consumers whose names resemble a sink's and a replica's.
     let prepare = format!(
         "sink add out --to $LAKE/out {JSON}
          consumer seek shop/unseen --to latest --yes

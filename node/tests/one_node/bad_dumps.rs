@@ -128,7 +128,7 @@ async fn only_a_replica_of_the_source_is_accepted_as_a_dump_source() -> Result<(
     let status = (&status["state"], &status["max_ranges"]);
     assert_eq!(status, (&json!("ready"), &json!(3)));
 
-    // Remove it again.
+    // Remove the replica.
     node.run(
         "replica rm r1 # 7: still exists
          replica rm r1 --dry-run # leave source shop without a replica

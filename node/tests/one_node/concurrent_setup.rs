@@ -27,7 +27,8 @@ async fn a_migration_is_not_the_victim_of_a_deadlock_with_source_add() -> Result
         .await?;
     let migrate = async {
         until_waiting_for(server, "b").await?;
-        // A command that kept waiting would have made its only check for a deadlock by then.
+        // PostgreSQL checks a waiting session for a deadlock only once, after a second. Sleep past
+        // that check, so that a deadlock with `source add` would abort the migration.
         migration
             .sql("SELECT pg_sleep(1.1); ALTER TABLE a ADD x int; COMMIT")
             .await

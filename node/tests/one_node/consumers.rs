@@ -98,8 +98,8 @@ async fn stalled_consumers_block_no_others_and_use_bounded_memory() -> Result<()
     Ok(())
 }
 
-/// A gRPC library with its default message size limit behaves like this. Neither the client nor the
-/// node sees the whole problem.
+/// The client's gRPC library has its default message size limit, so it fails on the same row in
+/// every session. Neither the client nor the node sees the whole problem.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_stuck_on_a_large_row_is_reported() -> Result<()> {
     let harness = Harness::of(PROGRAM, T).await?;

@@ -72,7 +72,7 @@ async fn the_end_mark_identifies_rows_whose_delete_was_missed() -> Result<()> {
     let harness = harness(&ranges(&["a"])).await?;
     let mut consumer = join(&harness, 7).await?;
     let mut versions = Versions::new();
-    // The consumer does not receive deletes.
+    // Simulate a missed delete: the consumer applies only the insert.
     let missed = "INSERT INTO a VALUES (21); DELETE FROM a WHERE id = 21";
     harness.server.sql(missed).await?;
     let insert = consumer.next().await?.batch.unwrap().messages.remove(0);

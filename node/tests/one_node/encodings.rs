@@ -69,7 +69,7 @@ async fn a_replica_names_bytes_that_are_not_utf8_as_the_cause_of_a_halt() -> Res
     node.until("replica show r1", reports("\"following\""))
         .await?;
 
-    // Only the recorded search path has the byte.
+    // The invalid byte appears only in the search path that is recorded with the DDL.
     let path = with_bytes(r"SET LOCAL search_path = public, \xe9");
     server
         .sql(&format!("{path}; ALTER TABLE t ADD v text"))

@@ -15,7 +15,7 @@ const WORKS: &str = "Works";
 
 const ROLE: &str = "CREATE ROLE admin LOGIN CREATEDB CREATEROLE REPLICATION";
 
-/// The privileges that distinguish the two columns of the page's table.
+/// The privileges by which the two roles in the table of `docs/managed-postgres.md` differ.
 const ADMINISTRATOR: &str = "GRANT pg_signal_backend TO admin; \
      GRANT SET ON PARAMETER session_replication_role TO admin";
 

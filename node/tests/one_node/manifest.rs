@@ -110,7 +110,7 @@ async fn a_file_creates_changes_and_prunes_a_working_pipeline() -> Result<()> {
         position
     );
 
-    // One impossible change keeps the possible ones from being made.
+    // If one change in the file is rejected, the valid changes are not applied either.
     let moved = changed.replace("ddl = true", "slot = 'other'");
     write(node, &moved.replace("batch_rows = 7", "batch_rows = 8"))?;
     let rejected = "APPLY --prune --yes # 7: m.toml:3: … in place … source rm shop --yes";

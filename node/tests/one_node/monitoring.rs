@@ -99,7 +99,7 @@ async fn a_consumer_that_retention_has_overtaken_makes_the_node_unhealthy() -> R
                      [log.retention]\nsize = \"2MiB\"";
     let harness = captured_by(Node::setup(PROGRAM).config(small_log)).await?;
     let (node, server) = (&harness.node, &harness.server);
-    // The last two are only named like the subscriptions of a sink and a replica.
+    // The last two are ordinary consumers whose names resemble a sink's and a replica's subscription.
     for uri in ["shop/search", "shop/sink.mine", "shop/replica:mine"] {
         node.join(uri, &[]).await?.close().await?;
     }

@@ -130,7 +130,7 @@ async fn pass(
         let mut buffer = vec![0; 16 << 10];
         while let Ok(count @ 1..) = from_server.read(&mut buffer).await {
             let before = passed.fetch_add(count, Ordering::SeqCst);
-            // The client may close this connection during the write. The cut then stays due.
+            // If the client closes this connection during the write, the cut is made on a later connection instead.
             let done = cuts.load(Ordering::SeqCst);
             let cut = CUTS.get(done).filter(|cut| **cut < before + count);
             let forwarded = cut.map_or(count, |cut| cut.checked_sub(before).unwrap_or(count / 2));

@@ -12,7 +12,7 @@ use tokio::{
 
 use crate::{PROGRAM, T, support::setups::captured_with};
 
-/// Makes PgBouncer accept pgcapture's login, and drop its settings.
+/// Makes PgBouncer accept pgcapture's startup parameters and ignore them.
 const IGNORING: &str = "ignore_startup_parameters = intervalstyle,extra_float_digits,bytea_output";
 
 /// The application's objects, including shadows of built-in functions and operators in `public`
@@ -58,7 +58,7 @@ async fn capture_dumps_and_tail_call_no_function_of_the_application() -> Result<
 
     let log = harness.server.log();
     assert!(!log.contains("WARNING:  intercepted"), "{log}");
-    // The application's own sessions do call them.
+    // The application's own sessions do call the planted functions.
     harness.server.sql("SELECT unnest('{a}'::text[])").await?;
     assert!(
         harness
@@ -69,7 +69,7 @@ async fn capture_dumps_and_tail_call_no_function_of_the_application() -> Result<
     Ok(())
 }
 
-/// Returns the settings of as many server sessions as there are clients.
+/// Returns the settings of each client's pooled server session. Open transactions give each client a different one.
 async fn pooled_settings(clients: &[Session]) -> Result<Vec<String>> {
     let all = "SELECT string_agg(name || '=' || setting, ' ' ORDER BY name) FROM pg_settings";
     let mut settings = Vec::new();

@@ -36,8 +36,8 @@ const WORKING: usize = 500;
 const ROWS: i64 = 100;
 const ROW_BYTES: usize = 8_000;
 
-/// Memory that may remain after they disconnect: the change log's in-memory data, code pages and
-/// partially used heap pages. While active they use 25 to 65 MiB.
+/// Memory that may remain in use after the active consumers disconnect: the change log's in-memory data, code pages and
+/// partially used heap pages. While connected, these consumers use 25 to 65 MiB.
 const LEFT_BYTES_MAX: u64 = 16 << 20;
 
 /// Opens the streams and waits until the node has registered all of them.

@@ -7,11 +7,12 @@ use pgcapture_harness::{Harness, Load, Node, Result, Server, Stop, Writer, until
 
 use crate::PROGRAM;
 
-/// Makes an advance expensive enough for a replacement.
+/// Writes enough WAL that the WAL reader replaces its slot instead of advancing it.
 const FILL: &str = "SELECT pg_logical_emit_message(true, 'fill', repeat('x', 5000000)) \
      FROM pg_replication_slots HAVING pg_current_wal_lsn() - min(restart_lsn) < 5000000";
 
-/// The failpoints, and what the server has done beyond them when it crashes.
+/// Each entry has a failpoint at which the node is killed, and SQL that simulates a further step
+/// that the server has completed before it crashes.
 const STEPS: [(&str, &str); 6] = [
     ("successor-created", ""),
     ("stand-in-created", ""),

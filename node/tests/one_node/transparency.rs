@@ -6,7 +6,7 @@ use tokio::process::Command;
 
 use crate::support::setups::{captured_with, with_tables};
 
-/// What `source add` of release 8040bd3d installed.
+/// The event triggers that `source add` installed at commit 8040bd3d.
 const RELEASED_TRIGGERS: &str = include_str!("../../fixtures/released/event-triggers-8040bd3d.sql");
 
 async fn run(server: &Server, program: &str, arguments: &[&str]) -> Result<CommandOutput> {
@@ -477,7 +477,7 @@ async fn the_identity_of_a_partitioned_table_locks_no_partition() -> Result<()> 
     let Harness { server, node, .. } = &captured_with(tables, "").await?;
     let open = server.session("postgres").await?;
     open.sql("BEGIN; SELECT pg_current_xact_id()").await?;
-    // The triggers inspect a partition that is newer than the transaction.
+    // The event triggers of the open transaction will inspect this partition, which is created after it began.
     server
         .sql("CREATE TABLE part PARTITION OF p DEFAULT")
         .await?;

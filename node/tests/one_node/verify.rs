@@ -169,7 +169,8 @@ async fn a_different_encoding_or_a_concurrently_emptied_table_is_not_a_differenc
     assert_eq!(report["tables"][1]["replica_rows"], 2, "{report}");
     assert_ne!(report["tables"][1]["lsn"], report["lsn"]);
 
-    // A table that leaves the publication meanwhile has not been found equal. The node cannot publish an unlogged one again.
+    // A table that leaves the publication during the verification must not be reported as equal.
+    // SET UNLOGGED removes the table, and keeps the node from publishing it again.
     locker.sql("BEGIN; LOCK a").await?;
     let meanwhile = async {
         replica

@@ -219,9 +219,8 @@ async fn commits_are_confirmed_promptly_when_pgcapture_is_the_only_sync_standby(
     until_warned(&harness, true).await?;
     let session = server.session("postgres").await?;
     let insert = "INSERT INTO t SELECT count(*) FROM t";
-    // Otherwise the position would be reported only twice a second, and ten consecutive commits
-    // could never be this fast. Each commit waits for a sync of the change log, so some attempts
-    // may still be slow.
+    // The node must report its position promptly. With only its two regular reports a second, ten commits could never
+    // be this fast. Each commit waits for a sync of the change log, so some attempts may still be slow.
     until("ten commits in a row within three seconds", async || {
         let started = Instant::now();
         for _ in 0..10 {

@@ -13,7 +13,7 @@ use super::{
     rolling::until_newest_protocol,
 };
 
-/// The command to list, and its key in `expected.json`.
+/// Pairs of a command whose `ls` output is compared, and the key of that output in `expected.json`.
 const LISTS: [(&str, &str); 2] = [("source", "sources"), ("replica", "replicas")];
 
 /// Returns the id of the changed row, or `None` for a gap.
@@ -258,7 +258,7 @@ impl ReleaseFixture {
 
     async fn check(mut self) -> Result<()> {
         self.caught_up(&["shop", "bank", "lost"]).await?;
-        // Until then, a node that took over a source knows only its own change log.
+        // Until the newest protocol version is committed, a node that took over a source knows only its own change log.
         until_newest_protocol(self.node()).await?;
         self.keeps_what_was_set_up().await?;
         self.keeps_its_streams().await?;

@@ -12,7 +12,7 @@ const NOUNS: &str = "apply cert cluster config consumer dev doctor dump explain 
 pub(crate) fn commands(text: &str) -> Vec<String> {
     let parts = text.split('`').enumerate();
     let found = parts.flat_map(|(number, part)| {
-        // The default name of a slot ends with the binary's name too.
+        // Skip "pgcapture" at the end of a default slot name, such as `shop_pgcapture`.
         let names = part.match_indices("pgcapture ");
         let names = names.filter(move |(at, _)| !part[..*at].ends_with('_'));
         names.map(move |(at, name)| {

@@ -45,7 +45,7 @@ const EVENTS: [&str; 30] = [
     "REFRESH MATERIALIZED VIEW w.report",
     "ALTER PUBLICATION p ADD TABLE w.other",
     "ALTER TABLE w.t ALTER c0 TYPE int8",
-    // The following events fall back.
+    // The following statements make the WAL reader fall back to the slot.
     "ALTER TYPE w.mood RENAME VALUE 'a' TO 'b'",
     "DROP TABLE w.second",
     "ALTER PUBLICATION p DROP TABLE w.second",
@@ -156,7 +156,8 @@ fn statement(random: &mut StdRng) -> String {
     }
 }
 
-/// A random statement may not fit the schema, or conflict with the other session.
+/// Runs a random statement, and rolls back if it is invalid for the current schema or conflicts
+/// with the other session. A syntax error fails the test.
 async fn attempt(session: &Session, sql: &str) -> Result<()> {
     match session.client.batch_execute(sql).await {
         Err(error) if error.code().is_some_and(|it| *it != SqlState::SYNTAX_ERROR) => {
@@ -208,7 +209,8 @@ async fn random_schema_changes_in_a_backlog_are_read_as_pgoutput_reads_them_on_e
     Ok(())
 }
 
-/// pgoutput cannot decode these rows either, but it says so.
+/// pgoutput cannot decode rows from before the move either, but it reports an error. The WAL reader
+/// must therefore fall back to the slot.
 #[tokio::test]
 async fn rows_from_before_a_move_of_the_database_are_not_skipped() -> Result<()> {
     let mut both = Harness::start(&format!("{TABLES} CREATE PUBLICATION p FOR TABLE w.t")).await?;

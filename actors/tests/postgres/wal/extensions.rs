@@ -73,7 +73,8 @@ async fn pgvector_values_are_sent_as_the_server_sends_them() -> Result<()> {
     compare("vector", "0.7", &[&half, &sparse]).await
 }
 
-/// Each `_` stands for the further coordinates of a point, and each `?` for their letters.
+/// Geometries in WKT. The test replaces each `?` with a dimension suffix (none, Z, M or ZM), and
+/// each `_` with the matching extra coordinates.
 const LINEAR: &str = "POINT? EMPTY|POINT?(1 -2_)|LINESTRING? EMPTY|LINESTRING?(0 0_,1 1_)|\
     LINESTRING?(0 0_,1 1_,2 0.1_)|POLYGON? EMPTY|POLYGON?((0 0_,9 0_,0 9_,0 0_))|\
     POLYGON?((0 0_,9 0_,0 9_,0 0_),(1 1_,2 1_,2 2_,1 2_,1 1_))|MULTIPOINT? EMPTY|MULTIPOINT?(1 2_)|\

@@ -1,4 +1,4 @@
-//! Replacing a slot with a successor.
+//! Tests of replacing a replication slot with a newly created one, its successor.
 
 use pgcapture_actors::postgres::{
     Connection, Replication, catalog,

@@ -18,7 +18,7 @@ const HOME_VARIABLE: &str = "PGCAPTURE_PULSAR_HOME";
 /// quickstart has installed Pulsar.
 const REQUIRED: &str = "PGCAPTURE_PULSAR_REQUIRED";
 
-/// Environment variable with one more option for Java. The quickstart names a class archive in it.
+/// Environment variable with an extra JVM option. The quickstart uses it to pass a class data sharing archive.
 const JAVA_OPTION: &str = "PGCAPTURE_PULSAR_JAVA_OPTION";
 
 /// A distribution's directory name is this prefix followed by the version.

@@ -24,12 +24,12 @@ use crate::{
 
 const NAME: &str = "connect";
 
-/// The throughput collector is the fastest on few cores.
+/// JVM flags of the worker. The parallel garbage collector is the fastest on few cores.
 const JAVA_FLAGS: [&str; 4] = [
     "-XX:+UseParallelGC",
     "-XX:-UsePerfData",
     "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
-    // The compression libraries unpack themselves there, and stay after SIGKILL.
+    // The compression libraries unpack native code into the temporary directory, and SIGKILL leaves it behind.
     "-Djava.io.tmpdir=.",
 ];
 

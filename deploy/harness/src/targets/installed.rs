@@ -16,13 +16,13 @@ pub const DEBEZIUM_JARS: &str = "PGCAPTURE_DEBEZIUM_JARS";
 /// The SeaweedFS binary.
 pub(super) const WEED: &str = "PGCAPTURE_WEED";
 
-/// Returns the path in one of these variables.
+/// Returns the path in the environment variable `variable`.
 pub(super) fn path(variable: &str) -> Result<PathBuf> {
     let path = env::var_os(variable).map(PathBuf::from);
     path.with_context(|| format!("{variable} is not set; `deploy/quickstart test` sets it"))
 }
 
-/// Returns whether one of these variables is set to a path that exists.
+/// Returns whether the environment variable `variable` is set to a path that exists.
 #[must_use]
 pub fn exists(variable: &str) -> bool {
     path(variable).is_ok_and(|path| path.exists())

@@ -46,7 +46,7 @@ const QUICK_START_FLAGS: &[&str] = &[
     "-XX:-BytecodeVerificationRemote",
 ];
 
-/// The heap of Kafka's own start script.
+/// JVM flags for benchmarks. The heap size is the same as in Kafka's own start script.
 const OPTIMIZED_FLAGS: &[&str] = &["-Xms1g", "-Xmx1g", "-XX:+UseParallelGC"];
 
 const COMMON_FLAGS: &[&str] = &[
@@ -282,7 +282,7 @@ impl Kafka {
         let mut command = Command::new("java");
         command.current_dir(self.folder.path());
         command.args(self.java_flags).args(COMMON_FLAGS);
-        // The compression libraries unpack themselves there, and stay after SIGKILL.
+        // The compression libraries unpack native code into the temporary directory, and SIGKILL leaves it behind.
         command.arg(format!("-Djava.io.tmpdir={}", self.folder.path().display()));
         command
             .arg("-cp")

@@ -16,7 +16,7 @@ use super::{
 
 const SCRIPT: &str = include_str!("../../python/kafka_observer.py");
 
-/// The process fails if its topic stalls, so it cannot outlive a killed benchmark for long.
+/// A running `kafka_observer.py`. It exits if its topic stalls, so it cannot outlive a killed benchmark for long.
 #[derive(Debug)]
 pub struct Observer {
     _child: Child,

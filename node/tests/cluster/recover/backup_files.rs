@@ -103,7 +103,7 @@ async fn a_stored_password_stays_out_of_the_backup_and_the_restore_asks_for_it()
     let file = new.data().join("secrets/shop");
     fs::create_dir_all(new.data().join("secrets"))?;
     fs::write(&file, format!("{PASSWORD}\n"))?;
-    // Nothing overrides the evidence of a session on the slot.
+    // Even `--force` does not allow a restore while another node is reading the slot.
     let running = format!("{RESTORE} --yes --force # 7: PGC-R22 … is reading slot shop_pgcapture");
     new.run(&running).await?;
     lose(&mut harness.node).await?;

@@ -62,7 +62,7 @@ async fn a_cluster_is_restored_from_a_followers_backup_and_other_nodes_join_it()
     index.close().await?;
     replica.until(LAST_ID, &format!("{last} of {last}")).await?;
 
-    // Take another backup, and let the slot pass its positions. Only the replica has its own.
+    // Back up again, then let the slot pass the backup's positions. Only the replica stores its position itself.
     node.run(BACKUP).await?;
     let mut index = consumer(wiped, "shop/index").await?;
     let insert = async |id: i64| server.sql(&format!("INSERT INTO t VALUES ({id})")).await;

@@ -37,7 +37,7 @@ async fn insert(server: &Server, id: i64) -> Result<()> {
         .map(drop)
 }
 
-/// Inserts a row, and waits until the slot no longer has it.
+/// Inserts a row, and waits until the slot's confirmed LSN has passed it.
 async fn insert_and_confirm(server: &Server, id: i64) -> Result<()> {
     insert(server, id).await?;
     let end = server.value("SELECT pg_current_wal_flush_lsn()").await?;
@@ -47,7 +47,7 @@ async fn insert_and_confirm(server: &Server, id: i64) -> Result<()> {
     server.until(&is_confirmed, "t").await
 }
 
-/// Only the first consumer is in the backup. The others connect after row 3 was written.
+/// Checks three consumers. Only the first is in the backup, and the others first connect after row 3 was written.
 async fn every_consumer_gets_the_gap_and_row_3(node: &pgcapture_harness::Node) -> Result<()> {
     let latest = [("Gaps", true.into()), ("Start", "latest".into())];
     for mut session in [
@@ -117,7 +117,7 @@ async fn lost_changes_are_a_gap_and_targets_that_have_them_continue() -> Result<
     assert_eq!(lagging.value(IDS).await?, "1");
     every_consumer_gets_the_gap_and_row_3(node).await?;
 
-    // The sink's target now has an epoch of the restored cluster, which a second restore exceeds.
+    // The sink's target now stores an epoch of the restored cluster. A second restore must choose a higher epoch.
     insert_and_confirm(server, 4).await?;
     until_inserted(&lake, 4).await?;
     lose(node).await?;
@@ -251,7 +251,8 @@ async fn a_cutover_after_the_backup_never_makes_the_old_database_writable() -> R
     continues_with(node, 5).await
 }
 
-/// The server is reverted on the same timeline, which the databases do not show afterwards.
+/// PostgreSQL is restored to an older copy on the same timeline. A node that is later restored from
+/// its own backup cannot detect that from the database.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sink_in_a_later_history_stops_until_the_restore_declares_a_gap() -> Result<()> {
     let lake = Folder::new(None)?;

@@ -33,12 +33,12 @@ const FOLDERS: &str = "src api/src cli/src cluster/src config/src console/src de
 /// Prose that only looks like a command.
 const PROSE: [&str; 3] = ["cluster", "dev cluster", "upgrade status names.'"];
 
-/// Commands that a sentence names without their arguments. Only their help is run.
+/// Commands that messages mention without arguments. The test runs them only with `--help`.
 const NAMED: &str = "apply, cluster recover, config check, dump start, replica add, sink add, sink set, \
                      sink show, source add, source show, tail";
 
-/// Commands that need a state which the fixtures here lack: their start, the test that has the
-/// state, and the code with which that test runs them.
+/// Commands that need a state that this file's fixtures lack. Each entry has the command's first
+/// words, the test file that sets up the state, and the source text that runs the command there.
 const ELSEWHERE: [(&str, &str, &str); 15] = [
     (
         "cluster remove",
@@ -113,7 +113,7 @@ fn suggested() -> BTreeSet<String> {
     lines.filter(|it| !PROSE.contains(&it.as_str())).collect()
 }
 
-/// Replaces each format argument with the placeholder that the preceding word calls for.
+/// Replaces each format argument with a placeholder such as `URL` or `SOURCE`, chosen by the preceding word.
 fn capitalized(line: &str) -> String {
     let line = line.replace("{endpoint}", "").replace("{last}", "");
     let line = line.replace("--consumer=", "--consumer ");
@@ -191,7 +191,7 @@ fn filled(line: &str, own: &str) -> String {
             format!("{filled} --consumer {own}")
         }
         () if NAMED.split(", ").any(|it| it == line) => filled + " --help",
-        // `dev` has one source, so its advice omits the option.
+        // `pgcapture dev` has only one source, so the command that it suggests omits `--source`.
         () if starts("sink add") && !line.contains("--source") => filled + " --source shop",
         () => filled,
     }
@@ -209,7 +209,7 @@ fn phase(line: &str) -> u8 {
     }
 }
 
-/// Returns the text that a command prints once it works, if it would then keep running.
+/// For a command that keeps running, returns text that it prints once it works. Returns `None` for other commands.
 fn endless(line: &str) -> Option<&'static str> {
     match () {
         () if line.ends_with("--help") || line.contains("--detach") => None,
@@ -219,7 +219,7 @@ fn endless(line: &str) -> Option<&'static str> {
     }
 }
 
-/// Runs a command, and confirms it if it asks.
+/// Runs a command, and reruns it with `--yes` if it asks for confirmation.
 async fn run(node: &Node, server: &Server, line: &str) -> Result<()> {
     if let Some(text) = endless(line) {
         let mut running = node.start(line)?;
@@ -319,7 +319,7 @@ async fn every_suggested_command_of_an_upgrade_runs() -> Result<()> {
     }
     steps.sort();
     assert!(steps.len() >= UPGRADE_STEPS.len(), "{steps:?}");
-    // `finish` works only once, and `run` confirms it.
+    // `upgrade finish` works only once, so drop its variant with `--yes`. `run` adds that flag when needed.
     steps.dedup_by_key(|(_, line)| line.replace(" --yes", ""));
     for (step, line) in steps {
         let mut line = filled(&line, "");

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::support::{doctor::Report, sinks::allowing};
 
-/// A part of every secret and of every row value.
+/// A substring of every secret and of every row value in this test.
 const CANARY: &str = "canary";
 
 const SCHEMA: &str =
@@ -89,7 +89,7 @@ async fn a_bundle_contains_no_secret_and_no_row_value() -> Result<()> {
 async fn check_bundle(harness: &Harness, address: &str) -> Result<()> {
     let Harness { server, node, .. } = harness;
     let report = Report::of(node, "--transaction-age 1ms --bundle $FOLDER/bundle.json").await?;
-    // The operator sees the conflicting row, so the bundle had something to omit.
+    // The report itself shows the conflicting row, which proves that the bundle had a value to omit.
     report.expect("D41 error canary-2\nD23 warning")?;
     let text = fs::read_to_string(node.file("bundle.json"))?;
     for secret in [CANARY, SECRET] {

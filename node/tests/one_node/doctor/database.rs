@@ -18,7 +18,7 @@ async fn start(setup: ServerSetup) -> Result<(Server, Shell)> {
     Ok((server, shell))
 }
 
-/// Every name needs quoting, and one tries to end the comment or statement that it appears in.
+/// A schema in which every name needs quoting. One name attempts SQL injection.
 const AWKWARD: &str = "CREATE SCHEMA \"s; --\";
      CREATE TABLE \"s; --\".\"log\"\"\nDROP TABLE public.t; \\! :x \u{202e}ü\" (v text);
      CREATE TABLE \"s; --\".coded (code int NOT NULL); CREATE UNIQUE INDEX \"Code's\" ON \"s; --\".coded (code);

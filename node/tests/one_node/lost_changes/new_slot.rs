@@ -25,7 +25,7 @@ async fn create_slot(server: &Server) -> Result<Lsn> {
     Ok(catalog::create_slot(&config, &mut connection, "s").await?)
 }
 
-/// Starts a transaction that has written.
+/// Opens a transaction that has written a row. Creating a slot must wait for it.
 async fn writer(server: &Server) -> Result<Session> {
     let session = server.session("postgres").await?;
     session
@@ -41,8 +41,8 @@ async fn until_blocked_by(server: &Server, session: &Session) -> Result<()> {
     server.until(&blocked, "1").await
 }
 
-/// Commits `ddl` while a creation waits for `open`, and then `open` itself. Returns an overlapping
-/// transaction that the creation waits for next.
+/// Waits until the slot's creation is blocked by the transaction `open`, then commits `ddl` and
+/// `open`. Returns a new open transaction, which blocks the creation next.
 async fn overlap(server: &Server, open: Session, ddl: &str) -> Result<Session> {
     until_blocked_by(server, &open).await?;
     let next = writer(server).await?;

@@ -75,7 +75,7 @@ async fn a_trigger_that_defers_itself_again_halts_the_replica() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn comparing_definitions_runs_no_domain_check() -> Result<()> {
-    // Views are printed without table names from PostgreSQL 16 on, so their texts differ.
+    // PostgreSQL 16 and later omit table names when printing a view, so the two servers print different text.
     let (Some(old), Some(new)) = (
         Server::setup().with_major(..16)?,
         Server::setup().with_major(16..)?,

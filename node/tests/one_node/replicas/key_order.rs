@@ -35,7 +35,7 @@ async fn a_replica_keeps_the_order_of_indexes_and_foreign_keys_on_each_major() -
     source.sql(migration).await?;
     pair.until_applied().await?;
     assert_eq!(pair.schema_differences().await?, [""; 0]);
-    // This fails unless the cascade precedes the check of the editor.
+    // This fails unless ON DELETE CASCADE runs before the foreign key on `editor` is checked.
     pair.replica.sql("DELETE FROM users").await?;
     Ok(())
 }
@@ -59,7 +59,7 @@ async fn a_later_partition_keeps_the_order_of_its_keys() -> Result<()> {
     let pair = Pair::of(schema, "").await?;
     pair.follow("--whole-schema").await?;
     pair.harness.node.run("replica verify r1").await?;
-    // This fails unless the cascade precedes the check of the editor.
+    // This fails unless ON DELETE CASCADE runs before the foreign key on `editor` is checked.
     pair.replica.sql("DELETE FROM p").await?;
     Ok(())
 }

@@ -56,7 +56,8 @@ async fn an_author_who_is_a_superuser_only_on_the_replica_halts_it() -> Result<(
     Ok(())
 }
 
-/// This is the case when a managed service's `postgres` is replicated to another server.
+/// A source role can have the name of the replica's login, for example when a managed service's
+/// role `postgres` is replicated to another server.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_role_with_the_name_of_the_replicas_login_must_be_trusted_first() -> Result<()> {
     let owner = "CREATE ROLE admin; ALTER TABLE t OWNER TO admin";

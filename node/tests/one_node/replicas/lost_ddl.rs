@@ -11,7 +11,7 @@ async fn ddl_while_its_table_is_out_of_the_publication_halts_the_replica() -> Re
     let pair = Pair::of(TABLES, "").await?;
     pair.follow("").await?;
     let source = &pair.harness.server;
-    // One transaction, because the first check of a new source would add the table again.
+    // Use one transaction. Otherwise the node's first check of the new source could republish `ddl_logs` in between.
     let while_unlisted = |publication: &str, sql: &str| {
         format!(
             "ALTER PUBLICATION {publication} DROP TABLE pgcapture.ddl_logs; {sql}; \

@@ -90,7 +90,7 @@ async fn a_truncated_partition_is_copied_again() -> Result<()> {
         "TRUNCATE t1",
         "CREATE TABLE t3 PARTITION OF t DEFAULT; INSERT INTO t VALUES (3, 0); TRUNCATE t3; INSERT INTO t VALUES (4, 0)",
         "ALTER TABLE t ALTER v TYPE bigint; TRUNCATE t3",
-        // The replica checks these statements against rows that the source has truncated.
+        // The replica validates the following DDL against partition rows that the source has already truncated.
         "INSERT INTO t VALUES (5, 0)",
         "TRUNCATE t3; CREATE TABLE t5 PARTITION OF t FOR VALUES IN (5)",
         "INSERT INTO t VALUES (1, 40000), (6, 40000)",
@@ -117,7 +117,7 @@ async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
     let slow = source.session("postgres").await?;
     for (statement, renames) in [
         ("ALTER TYPE e0 ADD VALUE 'b'", "ALTER TYPE e0 RENAME TO e1"),
-        // Only the fingerprint names the type.
+        // The statement's text does not name the type. Only its recorded schema fingerprint does.
         ("CREATE TABLE u (LIKE t)", "ALTER TYPE e1 RENAME TO e2"),
         (
             "CREATE TABLE s.v (id int DEFAULT f('a'))",
@@ -186,7 +186,7 @@ async fn owners_follow_a_reassignment_among_concurrent_transactions() -> Result<
         .await?;
     source.sql("REASSIGN OWNED BY leaver TO heir").await?;
     giving.sql("COMMIT").await?;
-    // Both notice the reassignment, and the first commits last.
+    // The event triggers of both transactions detect the reassignment. The one that detects it first commits last.
     slow.sql("BEGIN; CREATE VIEW v AS SELECT 1").await?;
     source.sql("ALTER TABLE kept OWNER TO leaver").await?;
     slow.sql("COMMIT").await?;
@@ -201,7 +201,8 @@ async fn owners_follow_a_reassignment_among_concurrent_transactions() -> Result<
     Ok(())
 }
 
-/// The event triggers watch a role's oldest object and the one that was changed last.
+/// To detect `REASSIGN OWNED`, the event triggers watch a role's oldest object and its most
+/// recently changed one. This test drops both.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reassignment_right_after_a_drop_is_followed() -> Result<()> {
     let roles = "CREATE ROLE leaver SUPERUSER; CREATE ROLE heir";
@@ -308,7 +309,7 @@ async fn ddl_with_a_different_outcome_halts_the_replica_before_it_is_applied() -
     node.run("replica resume r1").await?;
     pair.until_applied().await?;
 
-    // The generated name is taken on the replica.
+    // The index name that PostgreSQL generates on the source is already in use on the replica.
     replica.sql("CREATE SEQUENCE t_id_idx").await?;
     source.sql("CREATE INDEX ON t (id)").await?;
     pair.until("halted", "PGC-A12").await?;

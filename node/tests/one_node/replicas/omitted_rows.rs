@@ -128,7 +128,7 @@ async fn without_triggers_a_replica_that_lacks_an_attached_partition_halts_and_t
     let schema = "CREATE TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id); CREATE TABLE rest PARTITION OF p DEFAULT";
     let pair = Pair::of(schema, "--ddl off").await?;
     pair.follow("").await?;
-    // The node notices only what changes after its first poll.
+    // Wait for the node's first poll of the tables, because it detects changes by comparing polls.
     pair.harness
         .node
         .until("source show shop", |it| {

@@ -170,7 +170,7 @@ async fn a_setting_that_the_replica_lacks_halts_only_ddl_that_depends_on_it() ->
     let pair = Pair::of(DONE, "").await?;
     let source = &pair.harness.server;
     pair.follow("").await?;
-    // Both servers have the same files, so the test changes the recorded names.
+    // Both servers have the same locale and time zone files, so a trigger records settings that do not exist.
     let rename = r#"CREATE FUNCTION pgcapture.rename() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
         NEW.settings := '{"lc_monetary": "xx_XX", "timezone_abbreviations": "Custom"}'; RETURN NEW; END $$;
         CREATE TRIGGER rename BEFORE INSERT ON pgcapture.ddl_logs FOR EACH ROW EXECUTE FUNCTION pgcapture.rename()"#;
@@ -282,7 +282,8 @@ async fn a_definition_that_stores_the_current_time_halts_the_replica_on_each_maj
              EXECUTE FUNCTION suppress_redundant_updates_trigger()",
         ),
     ] {
-        // The word makes the source compare the times, although this one is fixed.
+        // The word 'now' makes the replica's time constants subject to comparison. This constant is
+        // fixed, so it matches.
         let fixed = "CASE WHEN 'now' <> '' THEN timestamptz '2020-01-01' END";
         source.sql(&definition.replace("'now'", fixed)).await?;
         pair.until_applied().await?;

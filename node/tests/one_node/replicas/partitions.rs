@@ -96,7 +96,7 @@ async fn a_stale_partition_hides_no_conflict_in_another_partition() -> Result<()
     node.run("replica resume r1").await?;
     pair.until_equal().await?;
 
-    // An unlogged partition and one of the replica's own are never copied, so they must not remain stale.
+    // A recopy skips unlogged partitions and those that exist only on the replica. They must not stay marked as stale.
     replica
         .sql("CREATE TABLE archive PARTITION OF t FOR VALUES FROM (0) TO (10)")
         .await?;

@@ -132,8 +132,8 @@ fn runs(server: &Server, from: usize) -> BTreeSet<String> {
 async fn every_path_runs_code_as(pair: &Pair, options: &str, owner: &str) -> Result<()> {
     let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
     let expected = BTreeSet::from(CODE_SITES.map(|site| format!("{site} runs as {owner}")));
-    // The comparison runs code as the test's superuser, so the next step reads the log from after
-    // it.
+    // Comparing the rows runs table code as the test's superuser. `check` therefore returns the
+    // server log's length after the comparison, and the next step reads from there.
     let check = async |step: &str, from: usize| -> Result<usize> {
         assert_eq!(runs(replica, from), expected, "{step}");
         // Reading a table as its owner creates a temporary function on the source, and the event
@@ -323,7 +323,7 @@ async fn the_objects_of_a_superuser_run_no_code_of_other_roles_as_a_superuser() 
 
 async fn partitions_run_no_code_as_a_superuser(pair: &Pair) -> Result<()> {
     let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
-    // Rows arrive under the name of the superuser's table.
+    // The partitions' rows are published under the name of their parent table, which a superuser owns.
     for (role, writer, id) in [("app", "app", 1), ("peer", "pgcapture_replay", 3)] {
         let check =
             format!("SET ROLE {role}; ALTER TABLE of_{role} ADD CHECK (spy('partition') > 0)");

@@ -28,7 +28,7 @@ async fn begin(server: &Server, sql: &str) -> Result<Session> {
 
 const NO_SPARES: &str = "PostgreSQL 14 does not lock a publication";
 
-/// Returns what `tail` says about rows that the stream lacks.
+/// Returns the warnings that `tail` prints about rows that are missing from the stream.
 async fn warnings(harness: &Harness) -> Result<String> {
     Ok(harness
         .node
@@ -128,13 +128,14 @@ async fn a_table_in_a_spare_is_copied_dumped_and_verified_once_on_each_major() -
     assert_eq!(counts, [2, 2, 2, 0, 0]);
     assert_eq!(server.value(IN_SPARES).await?, "3");
 
-    // A statement on the publication finds every table there, although the node has not moved them.
+    // ALTER PUBLICATION must find every table in the main publication, although the paused node has
+    // not moved the tables out of the spares.
     node.run("source pause shop").await?;
     lock.sql("COMMIT").await?;
-    // That also holds if the publication is locked at first, as it is while the node tries to move them.
+    // It must also work if the main publication is locked at first, as it is while the node tries to move tables.
     let holder = begin(server, &seeded("last")).await?;
     let user = server.session("postgres").await?;
-    // The statement waits for only two seconds, so the server itself polls for it.
+    // ALTER PUBLICATION waits for only two seconds, so poll for it inside the server and then release the lock.
     let release = holder.sql(
         "DO $$ BEGIN WHILE NOT EXISTS (SELECT FROM pg_stat_activity \
          WHERE query LIKE 'ALTER PUBLICATION%' AND wait_event_type IN ('Lock', 'Timeout')) \

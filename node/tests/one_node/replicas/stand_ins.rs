@@ -113,7 +113,7 @@ async fn code_has_only_the_privileges_of_its_role(pair: &Pair) -> Result<()> {
         replica.until(may_read, "t").await?;
     }
 
-    // A membership lasts only for the statement.
+    // On the replica, eve's stand-in is a member of hr's stand-in only while the statement runs.
     let ddl = "GRANT hr TO eve; SET ROLE eve; ALTER TABLE hr.pay ADD CONSTRAINT c CHECK (eve.report('member') > 0); \
          ALTER TABLE hr.pay DROP CONSTRAINT c";
     assert_eq!(

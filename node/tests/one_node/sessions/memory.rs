@@ -33,7 +33,7 @@ use crate::{
     },
 };
 
-/// A consumer may wait behind every stalled one, on a busy machine.
+/// Long, because a consumer may have to wait for every stalled consumer, and the machine may be busy.
 const READ_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// Lagging consumers per connection.
@@ -67,7 +67,8 @@ fn limits_with_rows_of(mib: u64) -> String {
     format!("{}\nmax_row = \"{mib}MiB\"", limits())
 }
 
-/// At the smaller size, the tests' rows exceed the default of `limits.max_row`.
+/// Returns a node setup with the memory limit. Without `PGCAPTURE_MEMORY_FULL` it also raises
+/// `limits.max_row`, whose default is then too small for the tests' rows.
 fn limited() -> NodeSetup {
     Node::setup(PROGRAM).config(&sized(limits_with_rows_of(8), limits()))
 }
@@ -258,7 +259,7 @@ async fn many_consumers_catch_up_within_the_limit() -> Result<()> {
     let node = &harness.node;
     node.until_state("shop", "following").await?;
 
-    // Without credit, every session is open before the first one reads.
+    // Open the sessions with zero credits, so that all of them are open before any receives a row.
     let mut consumers = Vec::new();
     let count = std::env::var("PGCAPTURE_MEMORY_CONSUMERS");
     let count = count.map_or(Ok(sized(500, 5_000)), |it| it.parse())?;

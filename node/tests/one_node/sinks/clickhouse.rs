@@ -7,7 +7,7 @@ use pgcapture_harness::{
 
 use crate::support::sinks::{FILLED, SinkFixture, under_writes, until_settled};
 
-/// Statements, the table that they leave, and whether they need a resync.
+/// Each entry has the SQL of a migration, the name of the table afterwards, and whether the sink needs a resync.
 const MIGRATIONS: [(&str, &str, bool); 10] = [
     ("ALTER TABLE t ADD n int DEFAULT 7", "t", false),
     (

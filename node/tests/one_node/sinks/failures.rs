@@ -139,7 +139,7 @@ async fn removal_frees_the_subscriptions(it: &SinkFixture) -> Result<()> {
     assert!(it.node.rows("consumer ls").await?.is_empty());
     it.until_files("files/public/t", &["id", "v"], ROWS_OF_T)
         .await?;
-    // A source that was added again is another source.
+    // A source that is removed and added again counts as a different source, so the sink cannot reuse its old files.
     let again = format!(
         "source add shop --url $URL
          sink add files --to $LAKE/files {JSON} # 3: PGC-K10"

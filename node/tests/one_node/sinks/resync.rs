@@ -80,7 +80,7 @@ async fn a_resync_removes_rows_after_a_gap_and_after_a_narrower_filter() -> Resu
 
     let rewrite = "ALTER TABLE t ALTER v TYPE text USING upper(v)";
     it.server.sql(rewrite).await?;
-    // The statement causes two requests. Both are stored before a later row is written.
+    // The ALTER TABLE causes two resync requests. Both are stored by the time the sink has written this later row.
     it.server
         .sql("INSERT INTO t VALUES (0, 'after the rewrite')")
         .await?;
@@ -292,7 +292,7 @@ async fn rows_that_arrived_under_a_partitions_name_are_resynced_into_its_parent(
     it.node
         .run(&format!("sink add lake --to $LAKE/lake {JSON} --dump"))
         .await?;
-    // The node notices the option's change by comparing with its previous poll.
+    // Wait for the node's first poll of the tables, because it detects the option's change by comparing polls.
     it.node
         .until("source show shop", |it| {
             it["captured_tables"].to_string().contains("public.t")

@@ -285,7 +285,7 @@ async fn without_event_triggers_only_a_partition_that_is_attached_with_rows_is_r
     );
     it.node.run(&add).await?;
     until_settled(&it.node, "out").await?;
-    // The node notices only what changes after its first poll.
+    // Wait for the node's first poll of the tables, because it detects changes by comparing polls.
     it.node
         .until("source show shop", |it| {
             it["captured_tables"].to_string().contains("public.p")

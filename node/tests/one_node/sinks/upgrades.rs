@@ -1,4 +1,4 @@
-//! Sinks continue across a switchover, although tables, columns and types have other numbers in the other database.
+//! Sinks continue across a switchover, although OIDs and column numbers differ between the two databases.
 
 use pgcapture_harness::{
     Result, Server,
@@ -73,7 +73,7 @@ async fn pending_changes_and_later_ddl_are_right_after_a_cutover() -> Result<()>
     it.until_equal(wanted, olap).await?;
     until_settled(&it.node, "olap").await?;
 
-    // The sink now knows the new numbers, so it follows a statement without a resync.
+    // The sink now knows the new database's OIDs and column numbers, so it applies DDL without a resync.
     it.node.run("sink set olap resync=manual").await?;
     new.sql("ALTER TABLE t DROP a; UPDATE t SET b = 'last' WHERE id = 4")
         .await?;

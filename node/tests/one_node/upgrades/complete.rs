@@ -312,7 +312,7 @@ async fn the_plan_lists_the_privileges_that_a_switchover_needs() -> Result<()> {
         "DROP TABLE theirs; ALTER TABLE t NO FORCE ROW LEVEL SECURITY; DROP FUNCTION watch CASCADE";
     old.sql(fixed).await?;
 
-    // The role may not terminate these sessions.
+    // pgcapture's role has no permission to terminate these superuser sessions.
     let (administrator, _other) = (
         old.session("postgres").await?,
         new.session("postgres").await?,

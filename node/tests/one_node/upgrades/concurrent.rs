@@ -4,7 +4,8 @@ use pgcapture_harness::{Result, Server, Session};
 
 use super::{LONG_DOWNTIME, TICKET, block_switchover, upgraded, without_source};
 
-/// Shortens a session's later DDL, which must end while the node still retries its lock.
+/// Makes a session compile the event triggers. That speeds up its later DDL, which must finish
+/// while the node is still retrying its lock.
 const COMPILE_TRIGGERS: &str =
     "BEGIN; CREATE TABLE warm (); ALTER TABLE warm RENAME TO warmed; ROLLBACK";
 
@@ -75,7 +76,7 @@ async fn a_late_change_that_the_new_source_would_lack_aborts_the_cutover() -> Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn finish_alters_the_right_table_after_a_migration_has_swapped_two() -> Result<()> {
-    // The wait is short, so the server polls for it.
+    // Swaps two tables as soon as the node waits for its lock. That wait is short, so poll inside the server.
     const SWAP: &str = "DO $$ BEGIN WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND relation = 'log'::regclass) \
          LOOP PERFORM pg_sleep(0.002); END LOOP; END $$; \
          ALTER TABLE log RENAME TO old_log; ALTER TABLE new_log RENAME TO log; COMMIT";
@@ -106,7 +107,7 @@ async fn a_switchover_repeats_a_statement_whose_catalog_row_was_changed_concurre
     let (harness, new) = upgraded().await?;
     let rehearse = format!("upgrade rehearse shop --no-verify {LONG_DOWNTIME}");
     harness.node.run(&rehearse).await?;
-    // An update of the event triggers alters every function in the schema.
+    // Hold a lock as an update of the event triggers would, which alters every function in the schema `pgcapture`.
     let holder = new.session("postgres").await?;
     holder
         .sql("BEGIN READ WRITE; ALTER FUNCTION pgcapture.refuse_writes SET jit = off")
@@ -146,7 +147,8 @@ async fn a_subscriber_that_is_prepared_as_documented_survives_every_switchover()
     node.run("replica recopy shop-upgrade public.tickets")
         .await?;
 
-    // The manual must also list the tables that these steps have not written to.
+    // The documented CREATE TABLE statements must cover all of pgcapture's columns, including those
+    // of tables that this test has not written to.
     let columns = "SELECT format('%s.%s', table_name, column_name) FROM information_schema.columns \
                    WHERE table_schema = 'pgcapture' AND table_name <> 'ddl_state'";
     let documented = subscriber.sql(columns).await?;

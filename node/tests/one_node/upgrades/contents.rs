@@ -99,7 +99,7 @@ async fn the_old_database_keeps_the_rows_and_columns_that_a_partial_upgrade_leav
          CREATE TABLE narrow (id int PRIMARY KEY, n int, hidden text); INSERT INTO narrow VALUES (1, 1, 'kept'); \
          CREATE PUBLICATION p FOR TABLE filtered WHERE (id > 10), narrow (id, n)";
     harness.captures(schema, "--publication p").await?;
-    // The new database has nothing to keep, even after a rehearsal.
+    // Even after a rehearsal, the new database has no unpublished data to protect, so a recopy is allowed.
     let start = format!(
         "upgrade start shop --to $NEW --partial
          upgrade rehearse shop {LONG_DOWNTIME}
@@ -150,7 +150,8 @@ async fn a_constraint_that_rejects_rows_left_behind_does_not_delete_them() -> Re
     let start = "source ddl install shop\nupgrade start shop --to $NEW --partial";
     harness.node.run(start).await?;
     assert_equal_after("cutover", &harness, &new, "SELECT max(id) FROM t").await?;
-    // The first statement makes the table stale. Any other replica would empty it for the second.
+    // The first statement marks the table as stale. An ordinary replica would empty it to apply the
+    // second. The old database must halt instead, because it has rows that the new one lacks.
     new.sql("ALTER TABLE t ADD n float DEFAULT random(); ALTER TABLE t ADD CHECK (id > 10)")
         .await?;
     let is_halted = |it: &serde_json::Value| it["trouble"].to_string().contains("PGC-A10");

@@ -98,7 +98,7 @@ async fn a_failed_copy_does_not_conflict_with_the_extension_that_it_has_created(
             })
             .await?;
         assert!(!status.to_string().contains("Failing row"), "{status}");
-        // Another table keeps the copy from resuming, so it must drop the extension.
+        // A new table keeps the initial copy from resuming. The copy must start over and drop the extension.
         harness
             .server
             .sql(&format!("CREATE TABLE {name} (id int PRIMARY KEY)"))

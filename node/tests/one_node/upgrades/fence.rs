@@ -38,7 +38,7 @@ async fn a_lifted_or_overridden_fence_is_unhealthy() -> Result<()> {
     reports("following").await?;
     node.run("cluster health").await?;
 
-    // The applier keeps its session, so only the check fails.
+    // Block new connections. The applier keeps its open session, so only the check of the fence fails.
     let other = old.session("template1").await?;
     other
         .sql("ALTER DATABASE postgres ALLOW_CONNECTIONS false")
@@ -168,7 +168,7 @@ async fn logins_during_the_pause_do_not_delay_the_pool() -> Result<()> {
     let cutover = format!("upgrade cutover shop --no-verify {LONG_DOWNTIME} --pgbouncer {url}");
     let log_in = async {
         loop {
-            // A login is abandoned while the pool holds it.
+            // Abandon a login attempt while the paused pool keeps it waiting.
             drop(
                 tokio::time::timeout(Duration::from_millis(20), Session::connect_with_retry(&url))
                     .await,

@@ -68,7 +68,7 @@ async fn an_administrators_extension_and_a_role_that_was_created_by_hand_are_acc
     let Some((harness, new)) = managed(&schema).await? else {
         return Ok(());
     };
-    // The role needs a privilege on an object, or its GRANT is an error.
+    // pgcapture's role needs some privilege on an object. Otherwise its GRANT on that object fails with an error.
     let readable = "GRANT USAGE ON SCHEMA ext TO PUBLIC; GRANT pg_monitor TO keeper";
     new.sql(&format!("{prepare}; {readable}")).await?;
     harness.server.sql(&format!("{readable}; {grant}")).await?;

@@ -194,7 +194,8 @@ async fn a_trigger_stays_muted_if_its_table_is_renamed_right_after_a_cutover() -
     let old = &harness.server;
     old.until("TABLE u", "1").await?;
     assert_eq!(old.value("SELECT count(*) FROM audit").await?, "1");
-    // The applier may start after the rename, so the record must be older than the first table that it creates.
+    // The applier may start after the rename. The rows of `pgcapture.hooks` must therefore be older
+    // than `stale_tables`, the first table that the applier creates.
     let precedes_applier = "SELECT bool_and(age(h.xmin) > age(y.xmin)) FROM pgcapture.hooks h, pg_type y WHERE typname = 'stale_tables'";
     assert_eq!(old.value(precedes_applier).await?, "t");
     Ok(())

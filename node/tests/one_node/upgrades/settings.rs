@@ -63,7 +63,7 @@ async fn the_plan_rejects_a_server_that_would_stay_read_only() -> Result<()> {
     let report = harness.node.run(plan).await?.stdout;
     assert!(report.contains("would apply after"), "{report}");
 
-    // The fence of the replica hides the setting too.
+    // A server-wide read-only setting must also be found after the new database is fenced, which hides the setting.
     new.sql("ALTER SYSTEM RESET default_transaction_read_only")
         .await?;
     new.sql("SELECT pg_reload_conf(); ALTER DATABASE postgres RESET ALL")
@@ -168,7 +168,7 @@ async fn roles_that_are_superusers_on_only_one_server_are_named_and_get_no_membe
     harness.node.run(&commands).await?;
     assert_eq!(new.value("SELECT to_regrole('web')").await?, "");
 
-    // Each server's administrator decides whom to trust.
+    // `--copy-roles` must not copy `pgcapture.replay_as_superuser`: each server's administrator decides whom to trust.
     let trusted = "CREATE ROLE dba SUPERUSER; ALTER ROLE dba SET pgcapture.replay_as_superuser = on; ALTER ROLE dba SET jit = off";
     harness.server.sql(trusted).await?;
     new.sql("ALTER ROLE rising NOSUPERUSER").await?;

@@ -14,7 +14,7 @@ use crate::{sql::Rows, targets::installed, wait::LONG_TIMEOUT};
 const SCRIPT: &str = include_str!("../../../python/lake_query.py");
 const MANUAL: &str = include_str!("../../../../../docs/sink-files.md");
 
-/// The process ends when its input is closed, so it cannot outlive a killed test.
+/// A running DuckDB process. It exits when its stdin is closed, so it cannot outlive a killed test.
 #[derive(Debug)]
 pub struct DuckDb {
     _child: Child,

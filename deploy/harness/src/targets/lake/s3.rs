@@ -16,7 +16,7 @@ use crate::{
 const NAME: &str = "seaweedfs";
 const CLIENT: &str = include_str!("../../../python/lake_s3.py");
 
-/// The options of all listeners besides S3's own.
+/// The SeaweedFS options that set the ports of all listeners except the S3 endpoint.
 const OTHER_PORTS: [&str; 7] = [
     "s3.port.grpc",
     "master.port",

@@ -109,7 +109,7 @@ async fn a_halted_sink_keeps_its_share_of_memory_and_reports_its_lag() -> Result
     for name in ["n0", "n1", "n2"] {
         it.until_error(name, "halted", "PGC-K12").await?;
     }
-    // 10 MB of text need this many times a quarter of the memory for batches.
+    // The advised factor is the row's 10 MB of text divided by this sink's share, a quarter of the batch memory.
     let advice = format!("`limits.memory` {} times as large", sized(10, 4));
     it.node.run("sink resume n3").await?;
     let halted = it.until_error("n3", "halted", "PGC-K12").await?;
