@@ -52,8 +52,8 @@ impl HeartbeatRuntime {
         &self.runtime
     }
 
-    /// Runs `enter` on the calling thread within the heartbeat runtime's context, so that the tasks
-    /// and connections it creates run on the heartbeat thread.
+    /// Runs `begin` on the calling thread within the heartbeat runtime's context, so that the tasks and connections it
+    /// creates run on the heartbeat thread.
     pub fn enter<T>(&self, begin: impl FnOnce() -> T) -> T {
         let _there = self.runtime.enter();
         begin()

@@ -138,7 +138,8 @@ impl Logs {
         self.state.get_or_init(|| state);
     }
 
-    /// Returns `None` outside a cluster.
+    /// Returns a gate that allows a format once the cluster has committed protocol version `required`. Returns `None`
+    /// outside a cluster.
     fn gate(&self, required: u32) -> Option<Arc<dyn FormatGate>> {
         let state = self.state.get()?.clone();
         Some(Arc::new(ClusterProtocol { state, required }))

@@ -56,8 +56,8 @@ const CLAIM_TRIES: usize = 5;
 /// owner.
 const FORWARDED_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// How long [`SubscriptionOwners::take`] lets a node that may be up save its cursor and release the
-/// subscription. That takes two reconciliations.
+/// How long [`SubscriptionOwners::take`] waits for the current owner to save the committed position and release the
+/// subscription. A release takes two reconciliations.
 const RELEASE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// This node's subscription ownership manager. Cheap to clone.

@@ -46,7 +46,7 @@ const KEEPALIVE: Duration = Duration::from_secs(1);
 /// The HTTP/2 flow control window of one stream. It allows 1 GB/s at 1 ms of latency between nodes.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 
-/// The window of a node with little memory. A stalled forwarded session holds one window.
+/// The minimum stream window, for a node with little memory. Each stalled forwarded session buffers one window.
 const STREAM_WINDOW_BYTES_MIN: u32 = 64 << 10;
 
 /// The HTTP/2 flow control window of a connection. It is large enough that a thousand stalled
@@ -72,7 +72,7 @@ struct ConnectOptions {
     tls: Tls,
     token: PeerToken,
     routes: Routes,
-    /// Replaces [`STREAM_WINDOW_BYTES`].
+    /// The stream window derived from the memory limit. If set, it overrides [`STREAM_WINDOW_BYTES`].
     stream_window: Option<u32>,
 }
 

@@ -43,9 +43,11 @@ impl StreamResolver {
         state.log_backend(&source.name).topic().cloned()
     }
 
-    /// Returns the followed topic of a subscription that independent gateways may share.
+    /// Returns the subscription's topic if another process writes it and this node is standalone. Independent gateways
+    /// may then share the subscription.
     ///
-    /// A cluster takes no leases: the lease of a failed node would delay the failover of its consumers.
+    /// Nodes of a cluster take no lease on a topic's subscription, because a failed node's lease would delay the
+    /// failover of its consumers.
     fn shared_topic_of(&self, id: &SubscriptionId) -> Option<Arc<PulsarLog>> {
         let state = Arc::clone(&self.state.borrow());
         let source = state.source_of_stream(&id.stream)?;

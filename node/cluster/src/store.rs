@@ -236,8 +236,7 @@ impl Store {
         self.inner.space.has_given_up()
     }
 
-    /// Calls `look` with the current committed positions. It runs under a lock, so it must be
-    /// quick.
+    /// Calls `read` with the current committed positions. It runs under a lock, so it must be quick.
     pub fn with_cursors<T>(&self, read: impl FnOnce(&CursorTable) -> T) -> T {
         read(&self.inner.replicated().cursors)
     }

@@ -152,7 +152,8 @@ impl Doctor {
     }
 }
 
-/// Converts the result of a preflight check. The text of a problem can quote another server.
+/// Converts a preflight check to a finding. The text of a problem goes into the finding's detail, because it can quote
+/// another server's message.
 fn finding(subject: &str, check: &Check) -> Finding {
     let code = codes::find(&check.code);
     let status = match check.severity {

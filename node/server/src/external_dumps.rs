@@ -57,7 +57,7 @@ struct External {
 }
 
 impl CombinedRanges {
-    /// `tasks` are awaited after `stop` is cancelled.
+    /// The caller must wait for `tasks` after it cancels `stop`.
     pub(crate) fn new(
         local: Arc<dyn RangeSource>,
         resolver: Arc<dyn SourceResolver>,
@@ -79,7 +79,7 @@ impl CombinedRanges {
         external.map(|external| &*external.offers)
     }
 
-    /// Keeps the offers of a subscription filled until `stop`.
+    /// Pulls a subscription's ranges from its external controllers into `offers`, until `stop` is cancelled.
     async fn supply(self, id: SubscriptionId, offers: Arc<Offers>, stop: CancellationToken) {
         let mut local = self.local.changes();
         local.mark_changed();

@@ -103,7 +103,7 @@ impl Followers {
     #[must_use]
     pub fn status(&self, follower: &Follower) -> FollowerStatus {
         let (state, running) = (self.state(), self.running.borrow());
-        // A worker that is about to be replaced would report the state from before a resume.
+        // Ignore a worker with an outdated definition, which would report the state from before a resume.
         let current = running
             .get(&follower.name)
             .filter(|it| it.matches(follower));

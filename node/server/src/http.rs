@@ -116,11 +116,12 @@ impl HttpState {
     }
 }
 
-/// Empty until the node has joined its cluster. A liveness probe must succeed before that.
+/// The handlers' state, empty until the node has joined its cluster. The HTTP server starts earlier, because a liveness
+/// probe must succeed in the meantime.
 pub(crate) type Pages = Arc<OnceLock<HttpState>>;
 
-/// Empty until the node has joined its cluster. It is not part of [`Pages`], because the console holds
-/// the doctor service, which holds the pages.
+/// The console's routes, empty until the node has joined its cluster. Storing them in [`Pages`] would form a reference
+/// cycle: the console holds the doctor service, which holds the pages.
 pub(crate) type ConsoleRouter = Arc<OnceLock<Router>>;
 
 /// Serves until `stop`. Returns the bound address.

@@ -29,7 +29,7 @@ pub(crate) struct SourceMetadata {
     state: watch::Receiver<Arc<State>>,
     sources: Arc<Sources>,
     replica_secrets: Secrets,
-    /// One query runs at a time for each source and incarnation, so that many sessions cannot use up its
+    /// One query runs at a time for each source and incarnation, so that many sessions cannot exhaust the database's
     /// connections.
     queries: NamedLocks,
 }
@@ -48,7 +48,8 @@ impl SourceMetadata {
         }
     }
 
-    /// Returns the connection settings of the database that a source had in `incarnation`, unless its upgrade has ended.
+    /// Returns the connection settings of the database that a source had in `incarnation`. Returns `None` if a finished
+    /// upgrade has retired that database.
     pub(crate) fn origin(
         &self,
         source: &str,
@@ -69,7 +70,7 @@ impl SourceMetadata {
         incarnation: u16,
         tables: &[TableName],
     ) -> Result<(String, bool), SourceError> {
-        // A previous database that is down must not delay the sessions that have caught up.
+        // Lock per incarnation, so that a former database that is down does not delay queries to the current one.
         let _turn = self.queries.lock(&format!("{source}/{incarnation}")).await;
         let (config, is_origin) = match self.origin(source, incarnation)? {
             Some(config) => (config, true),

@@ -164,9 +164,11 @@ impl Restore {
     }
 }
 
-/// Gives the restored epoch to the names of removed sources, and of sources that were `added` after
-/// the backup. A topic of such a source would otherwise fence it when it is added again. Skips the
-/// names in `logs`, because a node deletes a change log that is older than its name's epoch.
+/// Raises the epoch of unused source names to the highest restored epoch. These are the names of removed sources, and
+/// of sources that were `added` after the backup.
+///
+/// Otherwise, a source that is added again under one of these names would be fenced by the higher epoch in its old
+/// topic. Names in `logs` are skipped, because a node deletes a change log that is older than its name's epoch.
 fn raise_unused_epochs<'a>(
     state: &mut State,
     added: impl Iterator<Item = &'a str>,
@@ -182,7 +184,8 @@ fn raise_unused_epochs<'a>(
     }
 }
 
-/// Moves the replicas that lack nothing to the slot's position, so that they pass the gap.
+/// Advances the logical replicas that have missed no commit to the slot's position, so that they do not halt at the
+/// restore's gap.
 async fn advance_replicas(
     state: &State,
     source: &SourcePlan,

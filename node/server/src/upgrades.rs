@@ -221,7 +221,8 @@ fn wrong_state(text: impl Into<String>, next: impl Into<String>) -> SourceError 
     }
 }
 
-/// The advice for a failed connection is meant for the agent, which reconnects automatically.
+/// Converts an error to the reason for aborting a switchover. Replaces the advice for a failed connection, which
+/// assumes an agent that reconnects automatically.
 fn abort_reason(error: &SourceError) -> OperatorMessage {
     let mut reason = remark(error);
     if [UNREACHABLE.code, CONNECTION_LOST.code].contains(&reason.code.as_str()) {

@@ -1,9 +1,9 @@
-//! A reader of another node's change log that fetches one piece at a time, when its consumer needs
-//! it and the memory budget has room.
+//! A reader that fetches another node's change log one piece (a run of batches) at a time. It fetches only when its
+//! consumer needs data and the memory budget has room.
 //!
-//! A streaming reader is sent a window of rows of any size, whether or not its consumer reads. A
-//! node can afford only so many of those, and its further consumers get this reader. Readers at the
-//! same position share one fetch. The owner holds nothing for them between fetches.
+//! A streaming reader receives a full credit window of rows, whether or not its consumer reads them. Memory therefore
+//! limits the number of streaming readers on a node, and any further consumers use this reader. Readers at the same
+//! position share one fetch. The source's owner keeps no state for them between fetches.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -22,14 +22,14 @@ use super::{peer::Peer, reader::fetch};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct PieceKey {
-    /// `None` for the piece at the earliest entry.
+    /// The checkpoint after which the piece starts. `None` starts at the earliest entry.
     after: Option<Checkpoint>,
     is_throttled: bool,
 }
 
 #[derive(Debug)]
 struct Piece {
-    /// Every batch has entries.
+    /// The fetched batches, each with at least one entry.
     batches: Vec<Batch>,
     /// The end of the change log when the fetch began. If `batches` is empty, the change log has no entry
     /// between the requested position and this checkpoint.
@@ -47,7 +47,7 @@ impl Piece {
     }
 }
 
-/// The fetches from one change log, which several connections to it may share.
+/// The shared fetches from one change log, and their limiter. Several connections to that change log may use them.
 #[derive(Debug)]
 pub(crate) struct Fetches {
     pieces: SharedReads<PieceKey, Piece>,
@@ -108,7 +108,7 @@ pub(super) struct FetchingReader {
     memory: MemoryBudget,
     tail: watch::Receiver<Tail>,
     position: Position,
-    /// The change log has nothing for this reader up to here.
+    /// The checkpoint up to which this reader has nothing left to fetch.
     passed: Option<Checkpoint>,
     ready: VecDeque<Batch>,
     reading: Option<SharedRead<Piece>>,
@@ -116,13 +116,14 @@ pub(super) struct FetchingReader {
 
 #[derive(Clone, Copy, Debug)]
 enum Position {
-    /// At this entry, which was the earliest when the reader was opened.
+    /// Reading starts at this entry, which was the earliest when the reader was opened.
     Earliest(Checkpoint),
     After(Checkpoint),
 }
 
 impl FetchingReader {
-    /// Opens a reader. Returns `None` if only a streaming reader can keep its place at `start`.
+    /// Opens a reader. Returns `None` if `start` cannot be resolved to a checkpoint here, in which case a streaming
+    /// reader is needed.
     pub(super) async fn open(
         fetcher: &Arc<Fetcher>,
         start: Start,
@@ -130,7 +131,7 @@ impl FetchingReader {
     ) -> Result<Option<Self>, LogError> {
         let position = match start {
             Start::After(checkpoint) => {
-                // Without credit, this only checks that the position exists.
+                // A fetch with zero credit transfers no batches. It only checks that the position exists.
                 fetch(fetcher.peer.clone(), start, 0).await?;
                 Position::After(checkpoint)
             }
@@ -200,7 +201,7 @@ impl LogReader for FetchingReader {
         }
     }
 
-    /// Returns `None` only after all batches up to the tail that this node knows.
+    /// Returns `None` only after it has returned every batch up to the latest tail that this node has seen.
     async fn try_next(&mut self) -> Result<Option<Batch>, LogError> {
         loop {
             if let Some(batch) = self.ready.pop_front() {

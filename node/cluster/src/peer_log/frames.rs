@@ -22,7 +22,7 @@ const BATCH: u32 = 3;
 /// The field number of `LogBatch.entries`.
 const ENTRIES: u32 = 1;
 
-/// Fewer entry bytes are copied, which costs less than a second HTTP/2 frame.
+/// Entries up to this total size are copied into the message, because that costs less than a second HTTP/2 frame.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
 /// Encodes a response with its gRPC header. The second buffer, if any, follows the first and shares
@@ -38,7 +38,7 @@ pub fn encode(mut response: ReadLogAnswer) -> (Bytes, Option<Bytes>) {
     let batch_length = batch.encoded_len();
     let entries = std::mem::take(&mut batch.entries);
     let mut head = vec![0];
-    // A batch is cut far below 4 GiB, and no row is larger than 1 GiB.
+    // The length fits in 32 bits: batches are limited to far less than 4 GiB, and a row to 1 GiB.
     head.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
     head.extend(response.encode_to_vec());
     put_key(&mut head, BATCH, batch_length);

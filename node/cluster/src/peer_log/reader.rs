@@ -182,8 +182,8 @@ async fn open_stream(
     Ok((requests, responses))
 }
 
-/// Reads the batches with entries that `credit` allows, on a stream of their own. Returns none if
-/// `start` is at the tail.
+/// Reads as many batches as `credit` allows over a new stream, and returns those that have entries. The result is empty
+/// if `start` is at the tail.
 pub(super) async fn fetch(peer: Peer, start: Start, credit: u64) -> Result<Vec<Batch>, LogError> {
     let mut caller = peer.clone();
     let opened = open_stream(&mut caller, start, credit);

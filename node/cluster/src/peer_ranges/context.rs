@@ -27,7 +27,7 @@ pub struct RangesContext {
     /// Reads ranges on this node, regardless of the leader.
     pub reader: Arc<dyn RangeReader>,
     pub peers: Peers,
-    /// Counts the rows that arrive from other nodes.
+    /// The budget to which rows from other nodes are charged.
     pub memory: MemoryBudget,
     /// The cluster state. If set, only subscriptions with an unfinished dump pull ranges. If
     /// `None`, all subscriptions do.

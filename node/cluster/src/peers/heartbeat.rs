@@ -1,9 +1,8 @@
 //! Dedicated heartbeat connections.
 //!
-//! The client starts such a connection with a marker byte that cannot start a TLS or HTTP/2
-//! connection. The server echoes the byte and serves the connection on a dedicated thread
-//! (`crate::vital`). A node of an earlier version responds differently or closes the connection,
-//! and the client then falls back to a regular connection.
+//! The client starts such a connection with a marker byte that cannot start a TLS or HTTP/2 connection. The server
+//! echoes the byte and serves the connection on a dedicated thread (`HeartbeatRuntime`). A node of an earlier version
+//! responds differently or closes the connection, and the client then falls back to a regular connection.
 
 use std::{io, time::Duration};
 

@@ -45,7 +45,7 @@ pub struct BackupHeader {
     pub taken_at: PgTime,
     /// The index of the last Raft log entry that the backup includes.
     pub index: u64,
-    /// The references to password files in that node's data directory. The backup lacks the files.
+    /// The references to password files in the data directory of `node`. The files themselves are not backed up.
     pub stored_passwords: Vec<String>,
 }
 

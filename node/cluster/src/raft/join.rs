@@ -62,8 +62,8 @@ enum Discovery {
     },
 }
 
-/// Makes the store a member of its cluster, and publishes the cluster id through `door`. Returns
-/// without waiting if the store is already a member. Otherwise waits for the peers indefinitely.
+/// Makes the store a member of its cluster, and publishes the cluster id through `endpoint`. Returns without waiting if
+/// the store is already a member. Otherwise waits for the peers indefinitely.
 ///
 /// # Errors
 ///
@@ -184,9 +184,10 @@ fn check_name(store: &Store, identity: Identity, spec: &NodeSpec) -> Result<Iden
     Ok(renamed)
 }
 
-/// Asks the other nodes once at restart whether the cluster was recovered without this node.
-/// Otherwise two such nodes could form a quorum of the old cluster. Peers that do not respond are
-/// ignored.
+/// Asks the other nodes once at restart whether the cluster was recovered without this node. Peers that do not respond
+/// are ignored.
+///
+/// Without this check, two nodes that the recovery dropped could form a quorum of the old cluster.
 async fn check_recovered(
     store: &Store,
     identity: &Identity,

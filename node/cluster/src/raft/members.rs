@@ -143,7 +143,7 @@ impl RaftConsensus {
         }
     }
 
-    /// Waits until the group's status on this node satisfies `is_leaderless`.
+    /// Waits until the group's status on this node satisfies `is_so`.
     pub async fn wait_until(&self, mut is_so: impl FnMut(&GroupStatus) -> bool + Send) {
         let mut state = self.state();
         let mut metrics = self.inner.raft.metrics();

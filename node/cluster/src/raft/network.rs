@@ -318,8 +318,8 @@ impl RaftNetworkV2<Types> for Client {
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        // A heartbeat may take almost until the election timeout (see `pulse`). An append with
-        // entries must also wait for the disk.
+        // A heartbeat may take almost until the election timeout (see `raft::heartbeat`). An append with entries must
+        // also wait for the disk.
         let limit = if rpc.entries.is_empty() {
             option.soft_ttl()
         } else {

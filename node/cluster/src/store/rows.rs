@@ -26,7 +26,7 @@ pub(crate) enum Row {
     DumpTable((u64, u32), Vec<u8>),
     /// The stored response to a recent request, for deduplication.
     CachedResponse(u64, Vec<u8>),
-    // The rows of `VersionedRow`.
+    // The remaining variants correspond to those of `VersionedRow`.
     Publications(Vec<u8>),
     Histories(Vec<u8>),
     MissingRanges(Vec<u8>),
@@ -50,7 +50,7 @@ impl Store {
         Ok(View { transaction })
     }
 
-    /// Replaces the whole replicated state with `rows`, and writes `meta`, which give their
+    /// Replaces the whole replicated state with `rows`, and writes the metadata `marks`, which record the state's
     /// position in the Raft log. Atomic, blocking, and durable on return.
     ///
     /// `version` is the store version of the rows, and must be at least

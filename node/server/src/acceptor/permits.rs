@@ -17,8 +17,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// The node reserves `1 / PART` of the descriptors, up to [`RESERVED_MAX`]. Handshakes get `1 / PART` of
-/// the rest.
+/// The node reserves `1 / RESERVE_DIVISOR` of the descriptors, up to [`RESERVED_MAX`]. Handshakes get the same fraction
+/// of the rest.
 const RESERVE_DIVISOR: u64 = 4;
 
 /// More than enough for the change logs and connections of hundreds of sources.

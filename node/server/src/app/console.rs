@@ -23,7 +23,7 @@ use crate::{
     rpc::{admin::AdminService, doctor::DoctorService},
 };
 
-/// Returns the services that the console uses, each behind the guard.
+/// Returns the gRPC services that the console uses, each wrapped in the authorization guard.
 pub(super) fn routes(context: &Context, admin: AdminService, doctor: DoctorService) -> Routes {
     let guard = &context.guard;
     Routes::new(guard.wrap(AdminServer::new(admin)))

@@ -40,7 +40,7 @@ pub(super) fn spawn_limiter(memory: MemoryBudget) -> Task<()> {
     spawn(TaskKind::Heap, "limit", async move {
         loop {
             let mut resident = resident_bytes().unwrap_or(0);
-            // Freed memory would otherwise count as in use, and leave less for consumers.
+            // Trim near the limit, because freed heap memory counts as resident and leaves less for consumers.
             if resident > limit.0 / 4 * 3 {
                 trim().await;
                 resident = resident_bytes().unwrap_or(0);

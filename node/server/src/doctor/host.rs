@@ -21,7 +21,7 @@ use rustls::{
 };
 use sha2::{Digest as _, Sha256};
 
-/// `address` is the one under which peers reach this node, if it has peers.
+/// Gathers the facts about this node. `address` is where peers reach this node, or `None` without peers.
 pub(crate) fn node_facts(config: &Config, peers: Vec<Peer>, address: Option<&str>) -> NodeFacts {
     let memory = config.limits.memory_limit().0 as u64;
     NodeFacts {
@@ -52,7 +52,7 @@ fn disk(config: &Config) -> io::Result<Disk> {
     let space = statvfs(path)?;
     Ok(Disk {
         path: path.display().to_string(),
-        // The type has 32 bits, in a field whose width and sign depend on the platform.
+        // The file system type is a 32-bit value, but the width and sign of `f_type` depend on the platform.
         file_system: statfs(path)?.f_type as u32,
         bytes: space.f_blocks.saturating_mul(space.f_frsize),
         free_bytes: space.f_bavail.saturating_mul(space.f_frsize),

@@ -8,8 +8,8 @@ use tonic::transport::{Channel, Endpoint};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Use TCP keepalive to detect dead peers, because a Go server closes a connection that sends
-/// HTTP/2 pings this often.
+/// The TCP keepalive interval, which detects dead peers. HTTP/2 pings are not used, because a Go server closes a
+/// connection that pings this often.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
 /// Returns a channel that connects on first use. Accepts the targets of Go's gRPC: `host:port`, `:port` and

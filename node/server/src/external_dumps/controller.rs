@@ -88,7 +88,7 @@ async fn serve_stream(
             biased;
             Ok(reason) = ended => reason,
             () = stop.cancelled() => break,
-            // The controller sends nothing while a range is open, so this is the end of the stream.
+            // The controller sends nothing while a range is in progress, so any event here ends the stream.
             end = ranges.message() => {
                 offers.end(number, String::new());
                 return Err(end.err().unwrap_or_else(closed));

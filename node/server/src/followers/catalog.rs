@@ -62,7 +62,7 @@ async fn poll_until_error(
             let started = Instant::now();
             let poll = async {
                 let is_captured = catalog.captures_ddl(&source.publication).await?;
-                // After a switchover, the response may be about the other database.
+                // Discard the result if the source has changed: after a switchover it may describe the other database.
                 if sources.get(&follower.source)? == *source {
                     sources
                         .observe_ddl_capture(&follower.name, is_captured)

@@ -22,10 +22,11 @@ use crate::sources::diagnostic;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Fewer consecutive failures are not reported, because they may be a restart of the database.
+/// Failed inspections are reported only after this many in a row, because the database may just be restarting.
 const FAILURES_MAX: u8 = 3;
 
-/// Returns the upgrade that the replica belongs to, unless a switchover is changing its fences.
+/// Returns the upgrade that the replica belongs to. Returns `None` during a switchover, which changes the write fences
+/// of both databases.
 fn settled_upgrade(consensus: &dyn Consensus, follower: &Follower) -> Option<Upgrade> {
     let state = Arc::clone(&consensus.state().borrow());
     let upgrade = state.upgrade(&follower.source).ok()?;
@@ -70,7 +71,8 @@ fn describe_failure(url: &str, error: &PgError) -> Diagnostic {
     }
 }
 
-/// Keeps `found` up to date. Never returns.
+/// Periodically checks that the replica of an upgrade is still read-only, and publishes any problem in `found`. Never
+/// returns.
 pub(super) async fn watch_fence(
     consensus: Arc<dyn Consensus>,
     follower: Follower,

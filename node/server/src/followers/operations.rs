@@ -119,7 +119,8 @@ impl Followers {
         Ok(AddedFollower { checks, follower })
     }
 
-    /// A replica whose initial copy is older than the end of a gap would halt at that gap.
+    /// Returns a failed check if the source has stopped at a gap. A new replica's initial copy would precede the end of
+    /// the gap, so the replica would halt there too.
     fn check_no_gap(&self, source: &str) -> Option<Check> {
         self.state().sources.get(source)?.open_gap()?;
         let text =
@@ -170,8 +171,10 @@ impl Followers {
         Ok(follower)
     }
 
-    /// Asks the replica's database, because the applier may run on another node and its last commit may be in flight. A replica
-    /// that is unreachable must still be pausable, so a failure is only logged.
+    /// Waits until the applier's session in the replica's database has ended.
+    ///
+    /// Queries that database, because the applier may run on another node and its last commit may be in flight. A
+    /// failure is only logged, so that an unreachable replica can still be paused.
     async fn wait_for_applier_exit(&self, follower: &Follower) {
         let wait = Box::pin(async {
             let mut database = Database::connect(&self.connection_of(follower)?).await?;
@@ -244,8 +247,8 @@ impl Followers {
         )))
     }
 
-    /// Removes the replica's subscription from a Pulsar topic. The change log's periodic update would come too late if the
-    /// source is removed next.
+    /// Removes the replica's subscription from a Pulsar topic. The change log does this periodically too, but would not
+    /// get to it if the source is removed right after the replica.
     async fn leave_topic(&self, follower: &Follower) {
         let state = self.state();
         let (Ok(source), Some(topic)) = (

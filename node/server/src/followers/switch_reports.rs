@@ -1,4 +1,5 @@
-//! The job that delivers a [`SwitchReport`] to the stream and to the logical replicas.
+//! The job that delivers a [`SwitchReport`] to the stream and to the logical replicas. After a source has switched
+//! publications, the report lists the tables whose changes the old publication omitted.
 //!
 //! A crash during the delivery repeats it, which costs at most another copy of the tables.
 
@@ -27,7 +28,7 @@ use crate::{
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// The due reports of this node's sources, named after their sources.
+/// The job kind for pending reports. Each job has the name of its source.
 struct SwitchReports {
     followers: Arc<Followers>,
     running: JobTable<Running>,
@@ -98,7 +99,7 @@ impl Followers {
     }
 
     async fn deliver(&self, name: &str, report: &SwitchReport) -> Result<(), SourceError> {
-        // A new copy of a table misses no change only if the agent reads the new publication by then.
+        // Wait until the agent reads the new publication. A table that is recopied earlier could miss changes.
         self.sources.wait_for_first_status(name).await;
         let config = self.sources.connection_of(&self.sources.get(name)?)?;
         let mut connection = Connection::connect(&config, Replication::Off).await?;
@@ -109,7 +110,7 @@ impl Followers {
         let has_reached_replicas = match report_stale(&mut connection, &report.publication, &tables)
             .await
         {
-            // A retry would not help, and would keep the report from the replicas.
+            // Do not retry a missing privilege, because the replicas would then never get the report.
             Err(error) if error.is_insufficient_privilege() => {
                 tracing::warn!(source = name, code = error.code(), %error, "cannot notify consumers and sinks of omitted tables; dump or resync them");
                 false
@@ -126,7 +127,8 @@ impl Followers {
         Ok(())
     }
 
-    /// A replica that cannot take the request is marked instead, so that it delays no other replica.
+    /// Requests a recopy of those `tables` that the replica holds. If the request fails, marks the replica as
+    /// unverified instead of retrying, so that it delays no other replica.
     async fn recopy_omitted(
         &self,
         follower: &Follower,

@@ -27,7 +27,7 @@ const SEQUENCE_SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct FollowedSource {
     pub(super) name: String,
-    /// The publication at the start, which counts only once the source is removed.
+    /// The source's publication when the worker started. Used only as a fallback after the source is removed.
     pub(super) publication: String,
     pub(super) owner: SessionOwner,
     pub(super) sources: Arc<Sources>,
@@ -69,8 +69,8 @@ impl FollowedSource {
         let mut reported = None;
         loop {
             sleep(SEQUENCE_SYNC_INTERVAL).await;
-            // On a replica that lags further, a name may refer to a different sequence than on the
-            // source.
+            // Skip a replica that lags by more than one interval, because a name there may refer to a different
+            // sequence than on the source.
             let FollowerStatus { state, lag, .. } = *status.borrow();
             let diagnostic = status.borrow().diagnostic.as_ref().map(|it| it.code);
             let is_applying =

@@ -45,7 +45,7 @@ use crate::{
     sources::{Secrets, SourceError, Sources, diagnostic},
 };
 
-/// The maximum is long, because restarting a copy is expensive for both databases.
+/// The retry back-off. Its maximum is long, because restarting a copy is expensive for both databases.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 /// Time that a newly added source gets to start its change log.
 const LOG_START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -419,7 +419,7 @@ impl StatusTracker {
                      database: pgcapture replica add {name} --source {source} --follow --url URL"
                 ),
             };
-            // The advice for a removed position is meant for consumers.
+            // The default advice for `REMOVED` addresses consumers, so use the advice for a gap instead.
             let advice = match diagnostic.code == codes::log::REMOVED.code {
                 true => apply::GAP.next,
                 false => &diagnostic.next,

@@ -20,7 +20,8 @@ pub(crate) struct ConsoleBackend {
     guard: Guard,
     /// The HTTP listener is bound to loopback.
     is_local: bool,
-    /// `[console] hosts` names a way in from elsewhere. Its visitors can claim any host, even `localhost`.
+    /// Whether `[console] hosts` is set, which means that remote clients can reach the console. They can send any
+    /// `Host` header, even `localhost`.
     has_other_hosts: bool,
 }
 

@@ -167,7 +167,7 @@ impl NodeRecorder {
 }
 
 impl Recorder for NodeRecorder {
-    // The descriptions come from the catalog.
+    // Ignore descriptions here, because `describe` takes them from the metrics catalog.
     fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}

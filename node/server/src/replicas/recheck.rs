@@ -8,7 +8,7 @@ use super::{Replicas, checks};
 use crate::sources::SourceError;
 
 impl Replicas {
-    /// Changes nothing. An unusable login is a failed check.
+    /// Checks a registered dump source again, without changing anything. An unusable login is a failed check.
     pub(crate) async fn recheck(&self, replica: &Replica, source: &Source) -> Vec<Check> {
         self.try_recheck(replica, source)
             .await

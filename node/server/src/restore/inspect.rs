@@ -34,7 +34,7 @@ pub(super) const DATABASE_TIMEOUT: Duration = Duration::from_secs(30);
 /// server has only ten by default.
 const PARALLEL_MAX: usize = 4;
 
-/// The end of the name that `source add` gives a slot by default.
+/// The suffix of the default slot name of `source add`.
 pub(super) const SLOT_SUFFIX: &str = "_pgcapture";
 
 /// WAL records start at multiples of this.
@@ -126,7 +126,7 @@ impl Inspector<'_> {
         let mut database = Database::connect(&config).await?;
         let connection = database.connection();
         let probe = catalog::probe_source(connection, &source.slot, &source.publication).await?;
-        // No agent has a higher epoch, so every agent of this installation counts as older.
+        // Compare with the highest possible epoch, so that every agent of this installation counts as older.
         let newest = AgentName::new("", Epoch(u64::MAX), self.installation);
         for holder in &probe.holders {
             if newest.classify(&holder.application_name) == Holder::Older {
@@ -196,7 +196,8 @@ async fn missing_commits(
     let Some(slot) = database.slot_lsn.filter(|_| is_comparable) else {
         return Ok(None);
     };
-    // A position is the start of an applied commit record, or the last byte before a snapshot.
+    // The replica's position is either the start of a commit record that it has applied, which is aligned and must not
+    // be counted, or the last byte before its copy's snapshot.
     let applied = applied.on_server();
     let (from, own_commits) = match applied.0.is_multiple_of(RECORD_ALIGNMENT) {
         true => (applied, 1),

@@ -113,7 +113,7 @@ impl Passwords {
     ) -> Result<(), SourceError> {
         if let Some(source) = state.sources.get_mut(name) {
             let theirs = source.definition.password.as_ref();
-            // The file of the old database's password stays, in case the restore is repeated.
+            // Do not overwrite the old database's password file, in case the restore is repeated.
             let kept = SecretRef::File(
                 self.data_dir
                     .join("secrets")

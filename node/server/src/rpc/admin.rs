@@ -430,7 +430,7 @@ impl Admin for AdminService {
         &self,
         request: Request<SetDdlCaptureRequest>,
     ) -> Result<Response<SetDdlCaptureResponse>, Status> {
-        // The owner has the password.
+        // Forward to the source's owner, which has the database password.
         if let Some(owner) = self.forward.owner(&request, &request.get_ref().name) {
             let forwarded = self.forward.send(&owner, "Admin/SetDdlCapture", &request);
             return forwarded.await;

@@ -213,7 +213,7 @@ impl AgentService {
         })
     }
 
-    /// Resolves a table name to its heap.
+    /// Resolves a table name to the single physical table that stores its rows.
     async fn heap(&self, target: &ReadTarget, table: &TableName) -> Result<Heap, DumpError> {
         let mut found = self
             .reader

@@ -303,7 +303,7 @@ impl Guard {
                 "only nodes may make this call, and the caller has no node certificate",
                 "give each node a certificate created with `pgcapture cert issue NAME --host HOST`",
             ),
-            // Otherwise, anyone with the token could add their own node to the cluster.
+            // The token alone is not enough, because anyone who has it could add their own node to the cluster.
             false => (
                 "only nodes may make this call, and this node has no client CA to authenticate them",
                 "set [tls] client_ca on every node",

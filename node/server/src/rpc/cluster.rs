@@ -86,7 +86,7 @@ impl ClusterService {
     /// Sets the gauges of the leader and the members.
     pub(crate) fn report_metrics(&self) {
         let status = self.status();
-        // A leader does not step down when it loses its quorum.
+        // Count the live voters, because a leader does not step down when it loses its quorum.
         let alive = NodeLiveness::Alive.as_str();
         let voters = || status.members.iter().filter(|it| it.role == "voter");
         let has_quorum = 2 * voters().filter(|it| it.state == alive).count() > voters().count();

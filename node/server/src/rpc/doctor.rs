@@ -35,7 +35,7 @@ pub(crate) const SERVICE_NAME: &str = doctor_service_server::SERVICE_NAME;
 const BUDGET_DEFAULT: Duration = Duration::from_secs(20);
 const BUDGET_MAX: Duration = Duration::from_secs(120);
 
-/// The first call to a peer may have to connect, so the fastest of several is the round trip.
+/// The number of calls per peer. The fastest gives the round-trip time, because the first may have to connect.
 const CALLS_PER_PEER: usize = 3;
 
 /// Keeps a forwarded response below gRPC's default limit of 4 MiB.
@@ -55,7 +55,7 @@ impl doctor_service_server::DoctorService for DoctorService {
         request: Request<CheckSourceRequest>,
     ) -> Result<Response<CheckSourceResponse>, Status> {
         let wanted = request.get_ref();
-        // A frozen owner would use up the whole deadline, so it must first answer a short call.
+        // Forward only if the owner responds to a quick call, because a frozen owner would use up the deadline.
         if let Some(owner) = self.forward.owner(&request, &wanted.name)
             && self
                 .read_clock(&owner)
@@ -153,7 +153,7 @@ impl DoctorService {
         }
     }
 
-    /// A peer of an older release responds without a clock.
+    /// Measures the round-trip time and clock skew of a peer. The skew is `None` if the peer runs an older release.
     async fn read_clock(&self, target: &Target) -> Result<PeerResponse, Status> {
         let request = part(GetClockRequest {});
         let (started, before) = (Instant::now(), clock::now().unix_micros());

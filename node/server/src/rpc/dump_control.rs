@@ -369,7 +369,7 @@ impl Pull {
         let mut changes = ranges.changes();
         loop {
             changes.mark_unchanged();
-            // Checked for every range, because the pull may be older than the sink.
+            // Check before every range, because a sink may have reserved the subscription since the pull began.
             let unreserved = check_not_reserved(&self.service.state(), id);
             unreserved.map_err(|error| PullEnd::Rejected(error.into()))?;
             // An external gateway has no node name.

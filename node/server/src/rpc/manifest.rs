@@ -84,7 +84,7 @@ impl ManifestService for ManifestsService {
         request: Request<InspectSourceRequest>,
     ) -> Result<Response<InspectSourceResponse>, Status> {
         let name = &request.get_ref().name;
-        // The owner has the password.
+        // Forward to the source's owner, which has the database password.
         if let Some(owner) = self.forward.owner(&request, name) {
             let method = "ManifestService/InspectSource";
             return self.forward.send(&owner, method, &request).await;

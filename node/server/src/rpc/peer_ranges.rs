@@ -128,7 +128,7 @@ impl PeerRanges for PeerRangesService {
 
     async fn finish(&self, request: Request<FinishRange>) -> Result<Response<RangeEnded>, Status> {
         let (members, request) = (Arc::clone(&self.members), request.into_inner());
-        // Run to completion even if the caller disconnects, because the row has been acknowledged.
+        // Run to completion even if the caller disconnects, because the range's rows are acknowledged.
         let finished = self
             .controller
             .operations

@@ -181,7 +181,7 @@ impl Registry {
         is_added.then_some(()).ok_or_else(|| not_added(&stream))
     }
 
-    /// Starts the setup of a stream, or joins the running one. Returns `None` at the limit.
+    /// Starts the setup of a stream, or joins the running one. Returns `None` if `SETUPS_MAX` others are running.
     fn set_up(
         self: &Arc<Self>,
         stream: &str,

@@ -91,7 +91,7 @@ impl SinksService {
         }
     }
 
-    /// Runs a verification on this node. Dropping the stream cancels it, and it then still removes its
+    /// Runs a verification on this node. Dropping the stream cancels the verification, which still removes its
     /// snapshots from the target.
     fn verify(&self, request: VerifySinkRequest) -> VerifyStream {
         let (progress_tx, progress) = watch::channel(VerifyProgress::default());
@@ -112,7 +112,7 @@ impl SinksService {
         responses.boxed()
     }
 
-    /// Returns the sink after a command with checks, unless the command changed nothing.
+    /// Returns the sink's description after a command, or `None` after a dry run or a failed check.
     async fn sink_after(
         &self,
         name: &str,

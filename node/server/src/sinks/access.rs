@@ -69,7 +69,7 @@ impl Destinations {
     }
 }
 
-/// Loading the configuration has already reported invalid entries. They allow nothing.
+/// Parses `[sinks] allow`. Invalid entries are skipped, because loading the configuration has reported them.
 fn allowlist(config: &Config) -> Arc<[Allowed]> {
     let entries = config.sinks.allow.iter();
     entries.filter_map(|it| Allowed::parse(it).ok()).collect()

@@ -83,8 +83,8 @@ impl Sinks {
         Ok(checked.checks)
     }
 
-    /// Commits the marked definition. The cluster state rejects it if another node has meanwhile
-    /// added this name for another source.
+    /// Reserves the sink's name by committing its definition, marked as unfinished. The cluster state rejects the
+    /// commit if another node has meanwhile added this name for another source.
     async fn reserve(&self, new: &StoredSink) -> Result<(), SourceError> {
         if StoredSink::find(&self.services.state(), &new.name).is_some() {
             return Err(exists(&new.name, "was added at the same time"));
@@ -130,7 +130,7 @@ impl Sinks {
             .await?;
         self.wait_until_stopped(&stored.name).await?;
         services.dumps.stop(&id).await?;
-        // Another owner could save the cursor again.
+        // Own the subscription first. Another owner could save its committed position again after the removal.
         let _held = services.own(&id).await?;
         services.gateway.remove(&id).await?;
         services.clear(PROGRESS_KIND, &stored.name).await?;
@@ -160,7 +160,7 @@ impl Sinks {
     }
 }
 
-/// Returns the definition as it is first committed.
+/// Builds the definition of a new sink, marked as an unfinished `sink add`.
 fn new_sink(
     request: &AddSinkRequest,
     options: &Options,
@@ -189,8 +189,8 @@ fn new_sink(
     })
 }
 
-/// Returns whether `existing` is the requested sink. Otherwise it is left over from an interrupted
-/// command and may be replaced, or this fails.
+/// Returns `true` if `existing` is the requested sink, and `false` if it is left over from an interrupted add or
+/// removal and may be replaced. Fails if it has another source or other options.
 fn is_same(
     existing: &StoredSink,
     new: &StoredSink,

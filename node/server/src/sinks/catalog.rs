@@ -37,7 +37,7 @@ pub(super) struct Catalog {
     /// Whether event triggers record the schemas at each statement.
     pub(super) records_schemas: bool,
     pub(super) is_pglogical: bool,
-    /// By the source's clock, after the other fields were read.
+    /// The time on the source's clock just after the other fields were read.
     pub(super) read_at: PgTime,
 }
 
@@ -104,8 +104,10 @@ fn remove_generated(
     removed
 }
 
-/// Returns the captured tables that `rules` select, by the names that their rows carry. Fails if a
-/// rule has lost its table, because a dump would then write that table without the rule.
+/// Returns the captured tables that `rules` select, by their published names.
+///
+/// Fails if a rule names a table that is no longer captured. The table may have been renamed, and a dump would then
+/// write it without applying the rule.
 pub(super) async fn selected_tables(
     sources: &Sources,
     source: &Source,
@@ -157,7 +159,8 @@ pub(super) async fn current_names(
     .await
 }
 
-/// Returns the user-defined types of an incarnation. None is known without its database.
+/// Returns the user-defined types in the database that the source had in `incarnation`. The result is empty if the
+/// cluster has no such database.
 pub(super) async fn types(
     metadata: &SourceMetadata,
     source: &Source,

@@ -59,7 +59,7 @@ fn warning(text: impl Into<String>) -> Check {
     }
 }
 
-/// Checks `options` as the user's options of `stored`.
+/// Runs the checks for the sink `stored`, with `options` in place of its current user options.
 pub(super) async fn check(services: &Services, stored: &StoredSink, options: &Options) -> Checked {
     let mut checked = Checked::default();
     let parsed = stored.parse(options, &services.state());
@@ -185,7 +185,7 @@ fn check_source(source: &Source, rules: &Rules, catalog: &Catalog) -> Vec<Check>
             )),
         },
     ];
-    // A mistyped name in a mask would write the column unmasked.
+    // A rule for a literal name that matches no table is an error: a typo would leave a column unmasked.
     let rule_patterns = rules
         .patterns()
         .map(|pattern| (pattern, is_literal(pattern)));

@@ -15,7 +15,7 @@ use pgcapture_sinks::verify::{FrozenTable, Inspector};
 /// Why a table was not compared to the end.
 pub(super) enum Interrupted {
     Source(Stop),
-    /// Ends the whole verification.
+    /// An error of the sink, which ends the whole verification.
     Sink(SinkError),
 }
 
@@ -38,7 +38,7 @@ pub(super) struct SourceRows<'a> {
 }
 
 impl SourceRows<'_> {
-    /// Compares a table, and leaves it locked.
+    /// Locks a table in the source and compares it with the target. The lock is still held on return.
     pub(super) async fn compare(
         &mut self,
         table: &Table,

@@ -94,7 +94,8 @@ fn session_error(error: &CaptureError) -> SinkError {
     quoted
 }
 
-/// Fails for an instance that is about to be stopped, so that it does not disturb its successor.
+/// Fails if the sink was changed, moved or removed since this instance started, so that the outdated instance does not
+/// interfere with its replacement.
 fn check_current(services: &Services, sink: &StoredSink) -> Result<(), SinkError> {
     if sink.is_current(&services.state()) {
         return Ok(());
@@ -129,7 +130,7 @@ impl NodeHost {
     /// that the sink has missed. Operators cannot seek a sink's subscription themselves.
     async fn skip_removed_changes(&self) -> Result<(), SinkError> {
         let id = self.sink.subscription();
-        // The first request survives a crash during the seek. The second adds the new position.
+        // Request the resync before the seek, so that a crash cannot lose it. Then repeat it with the new position.
         self.request_resync(Lsn::ZERO).await?;
         let moved = self.services.gateway.skip_removed(&id).await;
         moved.map_err(|error| no_stream(error.into()))?;
@@ -207,7 +208,7 @@ impl Host for NodeHost {
         let cursor = self.services.cursor(&id).await.map_err(no_stream)?;
         check_current(&self.services, &self.sink)?;
         self.check_incarnation()?;
-        // A session would create the subscription again, and silently skip the changes up to now.
+        // Fail if the subscription is missing: a session would recreate it and silently skip all changes so far.
         if cursor.is_none() {
             let message = format!(
                 "consumer {} was removed, possibly through a node of an older release; remove the \
@@ -263,7 +264,7 @@ impl Host for NodeHost {
         let saved = self.services.operations.spawn(async move {
             let _turn = turn;
             services.commit(PROGRESS_KIND, &stored, changes).await?;
-            // Another node, which took this one for down, may have removed the sink meanwhile.
+            // Another node may have considered this node down and removed the sink. Remove the progress again.
             if StoredSink::find(&services.state(), &stored.name).is_none() {
                 services.clear(PROGRESS_KIND, &stored.name).await?;
             }
@@ -299,7 +300,7 @@ struct Session {
 }
 
 impl Session {
-    /// Returns why the session has ended. The batches before the reason are delivered again.
+    /// Returns why the session has ended. Discards the batches that are still queued, which will be redelivered.
     async fn end_reason(&mut self) -> SinkError {
         let reason = timeout(END_REASON_TIMEOUT, async {
             loop {

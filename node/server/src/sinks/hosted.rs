@@ -66,10 +66,10 @@ pub(crate) struct Running {
     gate: Gate,
     /// `None` if the stored options do not parse.
     task: Option<Task<()>>,
-    /// Terminates the sessions of a verification on the sink's previous node.
+    /// Terminates any database sessions that a verification on the sink's previous node has left behind.
     _takeover: Task<()>,
-    /// Keeps a halted sink in the count that divides the memory. Otherwise each sink that rejects a row
-    /// would raise the limit of the next.
+    /// Keeps a halted sink in the count by which the sinks' memory is divided. Otherwise a sink that halts at an
+    /// oversized row would raise the size limit of the remaining sinks.
     _host: Option<Arc<NodeHost>>,
 }
 
@@ -296,7 +296,7 @@ impl Sinks {
         view::sink(sink, state, observed)
     }
 
-    /// Returns the lag of the subscriptions in bytes, as far as it is known in time.
+    /// Returns the lag in bytes of each subscription for which it is known. Empty after an error or a timeout.
     async fn lags(&self) -> BTreeMap<SubscriptionId, u64> {
         match timeout(LAG_TIMEOUT, self.services.gateway.subscriptions()).await {
             Ok(Ok(all)) => {

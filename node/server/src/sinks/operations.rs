@@ -48,7 +48,7 @@ impl Sinks {
         let before = stored.user_options();
         let after = changed_options(&before, &request)?;
         let mut checked = Box::pin(checks::check(&self.services, &stored, &after)).await;
-        // An operator must be able to change options such as retry_for during an outage.
+        // If the target is unchanged, its outage is only a warning, so that `retry_for` can still be changed.
         if before.get("to") == after.get("to") {
             let is_down = |check: &&mut Check| check.code == codes::sink::UNAVAILABLE.code;
             for check in checked.checks.iter_mut().filter(is_down) {
@@ -98,8 +98,8 @@ impl Sinks {
         Ok(checked.checks)
     }
 
-    /// Stores the requests before the options, so that a crash cannot lose them. The sink is stopped
-    /// meanwhile, because it would otherwise satisfy them under the previous options.
+    /// Commits the resync requests before the new options, so that a crash cannot lose the requests. The sink is
+    /// stopped meanwhile, because it would otherwise resync with the old options.
     async fn change_with_resync(
         &self,
         stored: &StoredSink,
@@ -158,8 +158,8 @@ impl Sinks {
         }
     }
 
-    /// Returns how far the sink has written. A dump from before that position would leave the later
-    /// rows in the target as they are.
+    /// Returns the position up to which the sink has written. A resync needs a snapshot from after this position,
+    /// because an older one would not replace the rows written since.
     async fn position(&self, stored: &StoredSink) -> Result<Lsn, SourceError> {
         let position = match self
             .status(&stored.name, &self.services.state())

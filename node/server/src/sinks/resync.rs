@@ -18,7 +18,8 @@ use crate::sources::SourceError;
 /// The options that select tables. They do not change the rows of a table that stays selected.
 const TABLE_OPTIONS: [&str; 2] = ["exclude_tables", "tables"];
 
-/// The options besides the rules whose change leaves the target without the rows in their new form.
+/// The options, other than rules, that change the destination or the format. After such a change, the target lacks the
+/// existing rows in their new form.
 const TARGET_OPTIONS: [&str; 3] = ["debezium_schema", "format", "to"];
 
 /// The options that choose the type of columns in the target. The sink itself finds the affected tables.
@@ -46,8 +47,7 @@ pub(super) fn row_options(changes: &OptionChanges) -> Vec<&str> {
 
 /// Returns the tables that are stale after `changes`. An entry `None` stands for all tables.
 ///
-/// `before` is `None` if the previous options do not parse, and `captured` if the source has no
-/// database.
+/// `before` is `None` if the previous options do not parse. `captured` is `None` if the source has no database.
 pub(super) fn stale_after(
     changes: &OptionChanges,
     before: Option<&Rules>,

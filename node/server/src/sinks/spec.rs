@@ -18,13 +18,14 @@ use pgcapture_sinks::{definition::Definition, sink::Names};
 
 use crate::sources::SourceError;
 
-/// With the prefix, a consumer's name has at most 63 bytes, like every other name.
+/// The maximum length of a sink's name. Its consumer name adds a prefix and must fit in 63 bytes.
 const NAME_BYTES_MAX: usize = 63 - CONSUMER_PREFIX.len();
 
 /// The prefix of the node's own options. No kind of target has such an option, so users cannot set
 /// them.
 const INTERNAL_PREFIX: &str = "internal.";
-/// Microseconds since 1970. It also distinguishes a sink from an earlier one with the same name.
+/// The option that holds the creation time in Unix microseconds. It also distinguishes a sink from an earlier one with
+/// the same name.
 pub(super) const CREATED_AT: &str = "internal.created_at";
 pub(super) const PAUSED: &str = "internal.paused";
 /// A counter whose change restarts the sink.
@@ -49,12 +50,12 @@ impl Unfinished {
         }
     }
 
-    /// Returns the change that marks a definition.
+    /// Returns the option change that marks a definition as having this command in progress.
     pub(super) fn begin(self) -> OptionChanges {
         set(UNFINISHED, self.as_str())
     }
 
-    /// Returns the change that removes the mark.
+    /// Returns the option change that removes the mark set by `begin`.
     pub(super) fn end() -> OptionChanges {
         [(UNFINISHED.to_owned(), None)].into()
     }
@@ -118,7 +119,7 @@ pub(super) fn check_sink_name(name: &str) -> Result<(), SourceError> {
 pub(super) fn specs(state: &State) -> impl Iterator<Item = (&str, &Spec)> {
     let from_first = state.specs.range(SpecId::new(SINK_KIND, "")..);
     let sinks = from_first.take_while(|(id, _)| id.kind == SINK_KIND);
-    // A pause that another node commits just after a removal leaves a spec that is not a sink.
+    // Skip specs without a creation time. A pause that is committed just after a removal leaves such a spec.
     let sinks = sinks.filter(|(_, spec)| spec.options.contains_key(CREATED_AT));
     sinks.map(|(id, spec)| (id.name.as_str(), spec))
 }
@@ -128,7 +129,7 @@ pub(super) fn is_stopped(spec: &Spec) -> bool {
     spec.options.contains_key(PAUSED) || spec.options.contains_key(UNFINISHED)
 }
 
-/// Pauses every sink in a state that no cluster runs yet.
+/// Pauses every sink by editing `state` directly, without Raft. Used by a restore, before the cluster starts.
 pub(crate) fn pause_all(state: &mut State) {
     let sinks = state
         .specs
@@ -235,7 +236,8 @@ impl StoredSink {
         self.options.contains_key(PAUSED)
     }
 
-    /// A command of a later release counts as a change, which `sink resume` abandons.
+    /// Returns the unfinished command, if any. An unknown command from a later release counts as `Change`, which
+    /// `sink resume` abandons.
     pub(super) fn unfinished(&self) -> Option<Unfinished> {
         let word = self.options.get(UNFINISHED)?;
         let mut known = [Unfinished::Add, Unfinished::Remove].into_iter();

@@ -118,7 +118,7 @@ impl Sinks {
             progress,
         };
         let mut previewer = definition.previewer(&access).await?;
-        // The sink may have written rows while it was the node's only one.
+        // Use the largest batch limit, which the sink had if it was ever the only sink on its node.
         previewer.limit_batch_bytes(services.memory_limit.sink_batch(1));
         let run = Box::pin(verifier.run(&mut *inspector, &mut previewer));
         let found = cancel.run_until_cancelled(run).await;
@@ -165,7 +165,7 @@ struct Verifier<'a> {
     request: &'a VerifySinkRequest,
     stored: StoredSink,
     gate: GateGuard,
-    /// The status of the instance that obeys the gate. The channel closes when that instance ends.
+    /// The status of the running sink instance that the gate controls. The channel closes when that instance ends.
     status: watch::Receiver<Status>,
     progress: watch::Sender<VerifyProgress>,
 }
@@ -259,10 +259,11 @@ impl Verifier<'_> {
         Ok((scanner.map_err(source_error)?, at))
     }
 
-    /// Takes a snapshot while the gate is closed before its position.
+    /// Closes the gate and takes a snapshot of the source, so that the sink cannot pass the snapshot's position.
     ///
-    /// The snapshot may wait for a migration, which waits for the lock of a dump range, which waits for the gate. PostgreSQL
-    /// cannot detect that deadlock, so the gate opens and that snapshot is not used.
+    /// The snapshot may wait for a migration, which waits for the lock of a dump range, which waits for the gate.
+    /// PostgreSQL cannot detect that deadlock. If a resync is held up, the gate is therefore opened, and the snapshot
+    /// is discarded and retried.
     async fn take_snapshot(&self, config: &Config) -> Result<Snapshot, SourceError> {
         let log = self.services.routes.log(&self.stored.source.name);
         for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
@@ -346,7 +347,7 @@ impl Verifier<'_> {
         self.report_step("taking a snapshot of the target".to_owned());
         let names: Vec<_> = tables.iter().map(|table| table.name.clone()).collect();
         inspector.freeze(&names, at).await?;
-        // A successor on this node has another gate, but starts only after this instance has ended.
+        // A restarted sink has a new gate and may have passed `at`. It starts only after this instance has ended.
         self.check_running()?;
         self.gate.open();
         Ok(())

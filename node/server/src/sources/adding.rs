@@ -86,8 +86,7 @@ impl Sources {
         Ok(plan)
     }
 
-    /// Sets up a source and starts capturing. Aborts if `gone` is cancelled before the slot is
-    /// created.
+    /// Sets up a source and starts capturing. Aborts if `cancel` is cancelled before the slot is created.
     ///
     /// For an existing source, updates the login and the retained WAL limit if they differ, and
     /// adds tables that have become capturable.
@@ -272,8 +271,8 @@ impl Sources {
         let comment = if plan.creates_slot {
             let open = catalog::long_transactions(&mut connection).await?;
             plan.checks.extend(open.iter().map(blocker_warning));
-            // A publication that is marked for this missing slot has no other reader. It was restored
-            // from a backup, for example. Without patterns, the source only reads it.
+            // If the publication's comment names this missing slot, as after a database restore, the publication has no
+            // other reader. The source adopts it only if table patterns are given, and otherwise just reads it.
             let Source {
                 slot, publication, ..
             } = &definition.source;

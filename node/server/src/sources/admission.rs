@@ -8,7 +8,8 @@ use pgcapture_engine::{
 use super::{SourceError, Sources};
 
 impl Sources {
-    /// `add` counts the new job. This node's limit stands for that of every node.
+    /// Fails if `limits.memory` is too small for one more job. `add` increments the count for the new job's kind. Every
+    /// node is assumed to have the same limit as this one.
     pub(crate) fn check_memory(&self, add: impl FnOnce(&mut JobCounts)) -> Result<(), SourceError> {
         let state = self.consensus.state().borrow().clone();
         let mut jobs = JobCounts {

@@ -103,7 +103,7 @@ impl SecretAllowlist {
         })
     }
 
-    /// Returns how to make a rejected secret usable. No allowlist entry helps in the first cases.
+    /// Returns advice on making a rejected secret usable. It suggests an allowlist entry only where one would help.
     fn advice(&self, reference: &SecretRef) -> String {
         let entry = match reference {
             SecretRef::Env(name) if self.own_variables.contains(name) => {

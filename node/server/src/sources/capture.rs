@@ -89,12 +89,12 @@ impl Sources {
                     changes.add.clear();
                 }
                 let mut statements = changes.statements(name);
-                // A switch has its own report.
+                // Report added tables as stale, unless event triggers or the report of a publication switch do so.
                 if !is_other
                     && ddl_capture(connection, name).await?.recorder != DdlRecorder::Triggers
                     && let Some(add) = statements.first_mut().filter(|_| !changes.add.is_empty())
                 {
-                    // One string is one transaction.
+                    // Join the statements, so that they run in one transaction.
                     *add = format!("{add}; {}", report_stale_sql(&changes.add, name));
                 }
                 plan.sql.extend(statements);
@@ -102,7 +102,7 @@ impl Sources {
                     let remaining = changes.without_dropped(found, &tables);
                     let former =
                         mem::replace(&mut coverage, evaluate(Some(&remaining), &spec, &tables));
-                    // With the patterns, a change that leaves no table is an error.
+                    // Set the patterns, so that `check_tables` rejects a change that leaves no table.
                     plan.patterns.clone_from(&after.tables);
                     plan.warn_of_dropped(&changes.lost_tables(&former, &coverage));
                 }
@@ -129,7 +129,7 @@ impl Sources {
         Ok(is_ours)
     }
 
-    /// Plans a publication that replaces the source's. Returns its coverage before it has tables.
+    /// Plans creating the source's new publication. Returns the table coverage before any table is added to it.
     async fn plan_creation(
         &self,
         before: &Source,
@@ -255,7 +255,7 @@ fn command(before: &Source, after: &Source, is_ours: bool) -> Option<Command> {
     (change != SourceChange::default()).then_some(Command::ChangeSource { name, change })
 }
 
-/// Warns of the tables of which the source's next publication omits changes.
+/// Warns of tables for which the new publication omits changes that the current one publishes.
 async fn warn_of_narrower(
     connection: &mut Connection,
     before: &Source,

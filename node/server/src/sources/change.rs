@@ -102,7 +102,7 @@ impl Change {
         add("log", self.log.as_ref().map(ToString::to_string));
         for (name, value) in &self.options {
             match value {
-                // The CLI of an earlier release has only this flag.
+                // Print `--reader`, because the CLI of an earlier release has no `--option`.
                 Some(value) if name == READER_OPTION => add("reader", Some(value.clone())),
                 Some(value) => add("option", Some(format!("{name}={value}"))),
                 None => add("unset-option", Some(name.clone())),

@@ -337,7 +337,8 @@ impl Sources {
         }
     }
 
-    /// The upgrade would then have one database on both sides, and `upgrade finish` would remove the source's own objects.
+    /// Fails if the new address is the other database of the source's upgrade. Both sides would then be the same
+    /// database, and `upgrade finish` would remove the source's own objects.
     fn reject_upgrade_peer(&self, wanted: &DesiredSource) -> Result<(), SourceError> {
         let Source { name, url, .. } = &wanted.source;
         let state = Arc::clone(&self.consensus.state().borrow());

@@ -1,8 +1,8 @@
 //! Controls which credentials a command may use, and stores passwords.
 //!
-//! A credential in the cluster state may be reused for the servers that it is already used with.
-//! Any other server must prove through SCRAM that it knows the password, which SCRAM never
-//! transmits. For all other credentials, see [`Named`](super::named::Named).
+//! A credential in the cluster state may be reused for the servers that it is already used with. Any other server must
+//! prove through SCRAM that it knows the password, which SCRAM never transmits. `SecretAllowlist` controls all other
+//! credentials.
 
 use std::sync::Arc;
 

@@ -76,7 +76,7 @@ impl Sources {
         {
             first.insert(0, release_ddl_sql(&set));
         }
-        // The client prints the statements between BEGIN and COMMIT.
+        // The client prints the whole list between BEGIN and COMMIT, so only the inner boundaries are needed.
         let sql = transactions.join(&"COMMIT; BEGIN".to_owned());
         if dry_run || sql.is_empty() {
             return Ok(sql);
@@ -99,7 +99,7 @@ impl Sources {
             }
         }
         mirror(&mut connection, &source.slot, &source.publication).await?;
-        // A replica's own poll misses a period that is short, or during which the replica is paused.
+        // Notify the replicas, whose own polling misses periods without DDL capture that are short or fall in a pause.
         let state = Arc::clone(&self.consensus.state().borrow());
         for follower in state.followers.values().filter(|it| it.source == name) {
             if now.captured_by() == DdlRecorder::Disabled {
@@ -137,7 +137,7 @@ fn installing(now: DdlCapture, publication: &str) -> Vec<String> {
     sql
 }
 
-/// Returns the statements of each transaction.
+/// Returns the statements that remove DDL capture, grouped by transaction.
 fn removing(now: DdlCapture, source: &Source) -> Result<Vec<Vec<String>>, SourceError> {
     let conflict = |text: &str, next: String| SourceError::Checks {
         error_code: &codes::node::CONFLICT,

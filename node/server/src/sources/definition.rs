@@ -81,7 +81,7 @@ impl ExplicitFields {
     }
 }
 
-/// Returns the options of a section, including the one that has its own key.
+/// Returns the options of a section, including `reader`, which has its own configuration key.
 fn options_of(section: &SourceSection) -> Result<Options, SourceError> {
     let mut options = section.options.clone();
     if let Some(reader) = section.reader.map(|it| it.to_string())

@@ -67,8 +67,8 @@ impl Sources {
         Ok(source)
     }
 
-    /// Sources from the configuration file are skipped, so that startup does not wait for their
-    /// databases.
+    /// Fails if the definition requires DDL capture and the source lacks it. Sources from the configuration file are
+    /// skipped, so that startup does not wait for their databases.
     async fn check_required_ddl(
         &self,
         definition: &Definition,

@@ -117,10 +117,10 @@ fn is_alone(state: &State) -> bool {
     state.nodes.len() <= 1
 }
 
-/// Chooses where changes count as durable.
+/// Chooses whether the slot or the change log is the durable copy of unacknowledged changes.
 ///
-/// If another node may take over, only the slot counts. On a single node, or with a change log that
-/// all nodes can reach, the change log counts.
+/// If another node may take over, it must decode the changes from the slot again. On a single node, or with a change
+/// log that all nodes can reach, the change log is sufficient.
 fn durability(state: &State, name: &str) -> Durability {
     if is_alone(state) || state.log_backend(name).topic().is_some() {
         Durability::Log

@@ -64,7 +64,7 @@ impl IdleWal {
     pub(super) async fn measure(&self, sources: &[IdleSource], probes: &Probes) {
         self.lock()
             .retain(|name, _| sources.iter().any(|it| it.name == *name));
-        // Sources of one database share a probe only while it is referenced.
+        // Hold the probes for the whole round, because sources share a probe only while it is referenced.
         let configs = sources.iter().filter_map(|it| it.config.as_ref().ok());
         let shared: Vec<_> = configs.map(|config| probes.of(config)).collect();
         let since = Instant::now();
@@ -92,7 +92,7 @@ impl IdleWal {
             // Keep the last figures, because the WAL may still be retained.
             Err(text) => Some(text),
         };
-        // The agent of any other idle source reports its own error.
+        // Warn only for a paused source. A halted or failing source already reports its own error.
         measurement.set_warning(&source.name, problem.filter(|_| source.is_paused));
     }
 

@@ -146,7 +146,7 @@ pub(super) async fn drop_objects(
     if let Some(publication) = made.publication {
         let sql = catalog::drop_publication_sql(&mut connection, publication).await?;
         match connection.batch_execute(&sql).await {
-            // The statement waited for an event trigger that removed a table from the locked publication.
+            // Retry once: while the drop waited for its lock, an event trigger removed a table from the publication.
             Err(error) if error.is_catalog_conflict() => {
                 connection.batch_execute(&sql).await?;
             }

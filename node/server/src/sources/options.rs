@@ -28,7 +28,7 @@ impl OptionUpdate {
         for (name, value) in changes {
             match value {
                 Some(value) => check_option(name, value).map_err(SourceError::invalid)?,
-                // An option that a newer release stored can be unset without knowing it.
+                // Allow unsetting any stored option, even an unknown one from a newer release.
                 None if current.contains_key(name) => {}
                 None => drop(SourceOption::find(name).map_err(SourceError::invalid)?),
             }
@@ -38,7 +38,7 @@ impl OptionUpdate {
             let displayed = value.as_deref().unwrap_or("unset");
             update.lines.push(format!("{name}: {displayed}"));
             match value {
-                // This command also works while some nodes run the previous release.
+                // Use `SetReader`, which also works while some nodes run the previous release.
                 Some(mode) if name == READER_OPTION => update.commands.push(Command::SetReader {
                     name: source.to_owned(),
                     reader: mode.parse().map_err(SourceError::invalid)?,

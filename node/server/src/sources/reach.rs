@@ -139,11 +139,11 @@ impl Sources {
         }
     }
 
-    /// Records an attempt to lift a source's fence at the end of the switchover `began_at`.
+    /// Records an attempt to re-enable writes on a source at the end of the switchover that began at `began_at`.
     pub(crate) fn record_unfence(&self, name: &str, began_at: PgTime, has_failed: bool) {
         self.unfence_attempts()
             .record(name, began_at, has_failed.then(clock::now));
-        // The next probe can be seconds away.
+        // Update the reported reachability now, because the next probe can be seconds away.
         self.report.send_if_modified(|report| match has_failed {
             true => report.unreachable.insert(name.to_owned()),
             false => report.unreachable.remove(name),

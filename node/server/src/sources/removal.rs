@@ -233,7 +233,8 @@ async fn in_time<E: Into<SourceError>>(
     result.map_err(Into::into)
 }
 
-/// Drops the publication and rolls that back. If only the slot could be dropped, the source would remain, with a gap.
+/// Checks that the publication can be dropped, by dropping it in a transaction that is rolled back. A removal that
+/// failed after dropping the slot would leave the source with a gap.
 async fn check_droppable(connection: &mut Connection, publication: &str) -> Result<(), PgError> {
     let sql = catalog::drop_publication_sql(connection, publication).await?;
     match connection

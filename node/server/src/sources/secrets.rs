@@ -46,8 +46,8 @@ impl Secrets {
     /// Returns the password reference that `name` will use after it takes over the login of
     /// `other`.
     ///
-    /// If `others` stores that password, it is copied into this directory, next to the password in
-    /// use. The cluster state later decides which of the two applies.
+    /// If `others` stores that password, it is copied into this directory without overwriting the password in use. The
+    /// reference in the cluster state determines which of the two files is used.
     pub(crate) fn adopt(
         &self,
         name: &str,

@@ -266,7 +266,7 @@ impl SourcePlan {
             let text = format!(
                 "pglogical_output ignores the row filters and column lists of publication {publication}"
             );
-            // A slot that is in use has always been read without them.
+            // Only warn for an existing slot, which has always been read without these filters and lists.
             match self.creates_slot {
                 true => self.fail(&source::PGLOGICAL_TABLES, text),
                 false => self.warn(&source::PGLOGICAL_TABLES, text),

@@ -14,7 +14,7 @@ pub(super) const WAIT_MAX: Duration = Duration::from_secs(600);
 /// Interval between attempts to take the lock.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A statement that waited for the lock would hold a snapshot, and with it hold back vacuum.
+/// Tries the lock without waiting. A waiting statement would hold a snapshot and thereby hold back vacuum.
 const TRY_LOCK: &str = "SELECT pg_try_advisory_lock(hashtext('pgcapture setup'), hashtext($1))";
 
 const HOLDER: &str = "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 2 \

@@ -1,4 +1,5 @@
-//! Plans the spare publications of a new publication, once every node of the cluster would read them.
+//! Plans the spare publications of a new publication, provided that every node of the cluster can read them. See
+//! `docs/ddl.md` for their purpose.
 
 use pgcapture_actors::postgres::{Connection, PgError, catalog::create_spares_sql};
 use pgcapture_engine::cluster::PROTOCOL_SPARE_PUBLICATIONS;

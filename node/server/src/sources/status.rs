@@ -320,7 +320,7 @@ pub(crate) fn lag_bytes(status: &AgentStatus) -> u64 {
     status.server_end_lsn.bytes_since(safe)
 }
 
-/// How long ago the change log last had every committed change, at most; zero without a lag.
+/// Returns an upper bound on the time since the change log last held every committed change, or zero without lag.
 pub(crate) fn lag(status: &AgentStatus) -> Duration {
     let complete_at = status.commit_time.max(status.freshness.complete_at);
     if lag_bytes(status) == 0 || complete_at == PgTime(0) {

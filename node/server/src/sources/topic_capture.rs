@@ -75,7 +75,7 @@ impl TopicCapture {
             section.exclude.push("pglogical.*".to_owned());
         }
         let mut urls = vec![&self.url];
-        // The two usually differ only in a parameter that is irrelevant here.
+        // The two URLs usually differ only in a parameter that is irrelevant here.
         let is_other = !is_same_address(&self.url, &self.replication_url);
         urls.extend(is_other.then_some(&self.replication_url));
         let definition = |url: &String| {

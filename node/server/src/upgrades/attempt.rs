@@ -211,7 +211,7 @@ impl Run {
 
     async fn verify(&self, sides: &mut Sides) -> Result<(), SourceError> {
         let Sides { pair, to, .. } = sides;
-        // Nothing would find a write to the replica after the comparison.
+        // Block writes to the replica first, because a write after the comparison would go undetected.
         to.install_fence_triggers().await?;
         if !to.is_fenced().await? {
             to.fence().await?;
@@ -263,7 +263,7 @@ impl Run {
         let Pair {
             source, replica, ..
         } = &*pair;
-        // The publication's statement would fail at a table that was dropped during the row comparison.
+        // Check again: creating the publication would fail if a table was dropped during the row comparison.
         check_same_capture(from, &source.publication, capture).await?;
         to.drop_slot(&source.slot).await?;
         let allows_spares = source.owns_publication && self.upgrades.sources.reads_spares();
@@ -394,7 +394,7 @@ impl Run {
             to.create_slot(&pair.source.slot).await
         };
         let slot_lsn = journal.step("set up replication back", reverse).await?;
-        // This follows every wait, because the fence does not keep large objects from being created.
+        // Check after the last wait, because the fence does not prevent the creation of large objects.
         check_same_capture(from, &pair.source.publication, capture).await?;
         // Do this last, because it cannot be undone.
         if self.switchover.kind != SwitchoverKind::Rehearsal

@@ -173,7 +173,7 @@ async fn check_features(
             false => plan.fail(&codes::LEFT_BEHIND, text),
         }
     }
-    // The applier has caught up before the downtime begins.
+    // Ignore the applier's transactions, because it catches up before the downtime begins.
     let applier = format!("{APPLICATION_PREFIX}{}/", source.name);
     let open = catalog::long_transactions(to.connection()).await?;
     if let Some(open) = open.iter().find(|it| !it.application.starts_with(&applier)) {
@@ -274,7 +274,7 @@ impl Upgrades {
             memberships: options.globals.roles,
         };
         check_superusers(&mut plan, from, to, other, copied).await?;
-        // A switchover reverses the replication.
+        // Check the opposite direction too, because a switchover reverses the replication.
         check_superusers(&mut plan, to, from, &config, Copied::default()).await?;
         check_unlogged_rows(&mut plan, &ours, to).await?;
         check_extensions(&mut plan, from, to, is_new).await?;
@@ -333,7 +333,8 @@ impl Upgrades {
     }
 }
 
-/// The messages name the replica by its address, because they are still shown after a switchover.
+/// Reports roles that are superusers only on the replica. The messages name the replica by its address, because they
+/// are still shown after a switchover has swapped the databases.
 async fn check_superusers(
     plan: &mut SourcePlan,
     source: &mut Database,
@@ -353,7 +354,8 @@ async fn check_superusers(
     Ok(())
 }
 
-/// The rows are not deleted, because they can be the only copy, or the user may have loaded them.
+/// Warns of unlogged tables that have rows in the other database. The rows are not deleted, because they can be the
+/// only copy, or the user may have loaded them.
 async fn check_unlogged_rows(
     plan: &mut SourcePlan,
     source: &Inventory,

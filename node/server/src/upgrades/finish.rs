@@ -41,7 +41,8 @@ fn check_restored(unrestored: &[String]) -> Result<(), SourceError> {
     Err(failure(&LEFT_OVER, text))
 }
 
-/// Without the fence triggers, the writers that bypass the fence can change the other database again.
+/// Warns of writers that bypass the other database's read-only setting. They can write to it again once the fence
+/// triggers are removed.
 fn bypass_warning(url: &str, other: &Inspected) -> Option<String> {
     let text = match other {
         Ok((_, state)) if state.bypasses.is_empty() => return None,
@@ -103,7 +104,8 @@ impl Upgrades {
         Ok(actions)
     }
 
-    /// Only the other database describes the types of the changes from before the switchover.
+    /// Warns of sinks that have not reached the switchover. Their pending changes need the type definitions of the
+    /// former source, which are unavailable once the upgrade is finished.
     fn lagging_sinks_warning(&self, source: &Source) -> Option<String> {
         let (state, positions) = (self.state(), self.followers.cursors().local_positions());
         let lagging = positions.iter().filter(|(id, position)| {

@@ -21,13 +21,14 @@ use super::{
 };
 use crate::{jobs::retry, sources::SourceError};
 
-/// The maximum is short, because the application is waiting.
+/// The retry back-off. Its maximum is short, because the application cannot write in the meantime.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// Timeout of one attempt. The next attempt uses a new connection.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for PgBouncer and for each cleanup step. After it, the step is left to the operator.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the slot of a former source is retried. It is below [`CLEANUP_TIMEOUT`], so that the last error is reported.
+/// How long to retry dropping a former source's slot while its server may be restarting. Less than [`CLEANUP_TIMEOUT`],
+/// so that the last error is reported instead of a timeout.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
 const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -123,7 +124,8 @@ impl Run {
         done
     }
 
-    /// `is_repeat`: an earlier attempt may have removed the fence without terminating the read-only sessions.
+    /// Re-enables writes on the source. `is_repeat` means that an earlier attempt may have removed the fence without
+    /// terminating the read-only sessions.
     async fn unfence(&self, is_repeat: bool) -> Result<(), SourceError> {
         let pair = self.upgrades.pair(&self.name)?;
         let config = self.upgrades.sources.connection_of(&pair.source)?;
@@ -151,7 +153,7 @@ impl Run {
             let target = console.target().await?;
             let route = match (has_moved, target == pooler.led_to) {
                 (true, true) => Route::Unchanged,
-                // The switchover has checked the route before it decided.
+                // The route was already checked before the swap was committed.
                 (true, false) => Route::Expected,
                 (false, _) => {
                     let planned = self.upgrades.planned_redirect(pair, pooler).await?;
@@ -187,7 +189,7 @@ impl Upgrades {
             self.check_unchanged(pair).await?;
             Ok(other.drop_slot(&source.slot).await?)
         };
-        // The slot of a former source would retain all WAL of the replication back, so it is worth waiting for a restart.
+        // Retry if the former source is restarting: its slot would retain all WAL of the reverse replication.
         let has_moved = pair
             .upgrade
             .in_progress()

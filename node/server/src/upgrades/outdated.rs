@@ -23,7 +23,8 @@ async fn inspect(config: Result<Config, SourceError>, slot: &str) -> Inspected {
 }
 
 impl Upgrades {
-    /// Call this before a command commits to the database that the cluster state names as the source.
+    /// Checks that the cluster state has not missed a switchover. Call this before a command that relies on the cluster
+    /// state naming the right database as the source.
     ///
     /// # Errors
     ///
@@ -37,7 +38,8 @@ impl Upgrades {
         }
     }
 
-    /// Returns the inspection of the other database, whose failure alone is no error.
+    /// Inspects both databases, and fails if they may have swapped roles. Returns the inspection of the other database.
+    /// A failed inspection is not in itself an error.
     pub(super) async fn check_direction(&self, pair: &Pair) -> Result<Inspected, SourceError> {
         let Pair {
             source, replica, ..

@@ -19,7 +19,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The advice whenever the pool may be paused, or may lead to another database than the source.
 pub(super) const REPAIR: &str = "set the source's address in pgbouncer.ini, then run RELOAD and RESUME in the PgBouncer console";
 
-/// An address that the node cannot resolve, such as a socket directory, is compared only as text.
+/// Resolves the addresses of a database for comparison. An address that the node cannot resolve, such as a socket
+/// directory, is compared only as text.
 async fn locate(written: Vec<String>, database: &str) -> Location {
     let mut addresses = BTreeSet::new();
     for address in written {
@@ -58,7 +59,7 @@ pub(super) async fn locate_pool(target: &str) -> Location {
 }
 
 impl Upgrades {
-    /// `pair` must still have the source from before the switchover.
+    /// Resolves the addresses of the pool and of both databases. `pair` must be from before the databases were swapped.
     pub(super) async fn planned_redirect(
         &self,
         pair: &Pair,

@@ -24,7 +24,8 @@ impl Run {
         Ok(())
     }
 
-    /// `REFRESH MATERIALIZED VIEW` is not replicated, and repeating it now could exceed the downtime.
+    /// Reports materialized views that were refreshed during the switchover. `REFRESH MATERIALIZED VIEW` is not
+    /// replicated, and repeating it now could exceed the maximum downtime.
     pub(super) async fn recheck_views(&self, sides: &mut Sides) -> Result<(), SourceError> {
         let (source, replica) = tokio::join!(sides.from.view_files(), sides.to.view_files());
         let late = LateRefreshes::find(&sides.views, &source?, &replica?);

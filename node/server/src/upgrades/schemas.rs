@@ -29,7 +29,8 @@ impl Sides {
 }
 
 impl Run {
-    /// A table that cannot be corrected stays a difference, which the user can accept.
+    /// Gives the replica's foreign keys the same order as the source's. A table that cannot be corrected remains a
+    /// schema difference, which the user can accept.
     pub(super) async fn reorder_foreign_keys(&self, sides: &mut Sides) -> Result<(), PgError> {
         for text in sides.to.reorder_foreign_keys(&mut sides.from).await? {
             self.journal.warn(OperatorMessage {
@@ -72,7 +73,7 @@ impl Run {
             }
             let is_partial = sides.pair.upgrade.is_partial;
             let is_accepted = |it: &Difference| it.is_accepted(is_partial);
-            // The summary names only the first ones.
+            // Sort unaccepted differences first, because the summary lists only the first few.
             differences.sort_by_key(is_accepted);
             let text = format!("the schemas differ: {}", summary(&differences));
             if !options.accepts_differences && !differences.iter().all(is_accepted) {

@@ -80,7 +80,7 @@ impl Upgrades {
         }
         // Run this first, because it rejects a secret that is not in the node's allowlist.
         let mut copy = self.followers.add(spec.clone(), true).await?;
-        // The upgrade reports these findings itself, and may copy the database's owner and grants.
+        // Drop these findings: the upgrade reports them itself, and may copy the database's owner and grants.
         let repeated = [
             DATABASE_PRIVILEGES,
             OID_COLUMNS,

@@ -55,7 +55,7 @@ pub(super) fn read_change(request: ChangeSourceRequest) -> Result<Change, Source
     change.with_login(&request.url, &request.user, &request.password)
 }
 
-/// Collects the options that a request sets or unsets, including the one that has its own field.
+/// Collects the options that a request sets or unsets, including `reader`, which has its own request field.
 fn option_changes(request: &ChangeSourceRequest) -> Result<OptionChanges, SourceError> {
     let set = request
         .options

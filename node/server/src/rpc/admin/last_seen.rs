@@ -12,7 +12,7 @@ use pgcapture_proto::admin::v1::{Consumer, ListConsumersRequest, ListConsumersRe
 use super::merge::PeerLists;
 use crate::rpc::forward::Forward;
 
-/// Returns this node's records for `stream`, or for all streams if `stream` is empty.
+/// Returns when this node last saw each consumer of `stream`, or of all streams if `stream` is empty.
 pub(super) fn own(gateway: &GatewayHandle, stream: &str) -> Vec<Consumer> {
     let records = gateway.last_seen().into_iter();
     let wanted = records.filter(|(id, _)| stream.is_empty() || id.stream == stream);

@@ -109,8 +109,8 @@ pub(super) fn streams(
 /// Replaces this node's view of each consumer with its subscription owner's, and returns the
 /// unreachable nodes.
 ///
-/// Every node knows all consumers, but only the owner knows their status. `home_of` maps the uris
-/// that other nodes own to those nodes. If an owner does not respond, this node's view is kept.
+/// Every node knows all consumers, but only the owner knows their status. `owner_of` maps the uris that other nodes own
+/// to those nodes. If an owner does not respond, this node's view is kept.
 pub(super) fn consumers(
     mut list: Vec<Consumer>,
     owner_of: &BTreeMap<String, String>,

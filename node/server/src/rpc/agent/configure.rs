@@ -52,7 +52,7 @@ pub(crate) struct Configurer {
     /// The first accepted configuration, without passwords. The lock is held while a source is
     /// being added, because the next call follows soon.
     first: Mutex<Option<Configured>>,
-    /// The database of the applier in `first`, for dumps that must not wait for that lock.
+    /// The database of the applier in `first`. Stored separately, so that dumps need not wait for the lock on `first`.
     applied: watch::Sender<Weak<AppliedDatabase>>,
 }
 
@@ -68,7 +68,7 @@ enum Work {
     Capture(String),
     Apply {
         applier: Arc<Applier>,
-        /// Dumps are served from it for as long as the applier is configured.
+        /// Keeps the applier's database available to dumps for as long as the applier is configured.
         _database: Arc<AppliedDatabase>,
     },
 }

@@ -144,7 +144,7 @@ impl Grant {
 
     pub(super) fn streams(&self) -> Streams {
         let streams = &self.permissions.streams;
-        // The role `read` requires a stream list, so an empty list never grants consuming.
+        // An empty list means all streams. It cannot grant consuming, because the role `read` requires a list.
         let is_free =
             self.covers(Role::Operate) || streams.is_empty() || streams.iter().any(|it| it == "*");
         match is_free {

@@ -97,9 +97,10 @@ impl Opening {
         self.find(id, client.share(), Attempts::new()).await
     }
 
-    /// Returns an init message that starts at the earliest change, if a restore may have lost the
-    /// client's committed position and the client would start at the end. A known subscription ignores
-    /// the start.
+    /// Rewrites an init message to start at the earliest change instead of the latest, if a restore may have lost the
+    /// client's committed position. Otherwise returns `None`.
+    ///
+    /// A subscription that still has its committed position ignores the start parameter.
     fn after_restore(&self, mut init: CaptureInit, id: &SubscriptionId) -> Option<CaptureInit> {
         let state = self.owners.state();
         let parameters = &mut init.parameters.get_or_insert_default().fields;

@@ -18,10 +18,10 @@ use crate::{
     sinks::StoredSink,
 };
 
-/// Well below the default message limit of gRPC clients.
+/// The size of one response chunk, well below the default message limit of gRPC clients.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Each running backup holds a copy of the cluster state in memory.
+/// Maximum concurrent backups. Each holds a copy of the cluster state in memory.
 const BACKUPS_MAX: usize = 2;
 
 static RUNNING: Semaphore = Semaphore::const_new(BACKUPS_MAX);

@@ -25,7 +25,7 @@ use crate::{
 /// same Raft log entry, at slightly different times.
 const DEDUP_WINDOW: Duration = Duration::from_secs(5);
 
-/// Builds this node's view of the cluster. `lives` is set only on the leader.
+/// Builds this node's view of the cluster. `liveness_by_node` is set only on the leader.
 pub(super) fn status(
     node: &str,
     state: &State,

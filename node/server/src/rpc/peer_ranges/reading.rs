@@ -58,7 +58,7 @@ impl Reading {
             ticket: ticket.ok_or_else(|| wire::unavailable(wire::MALFORMED))?,
             at_least: Lsn(at_least),
             stop: controller.stop.child_token(),
-            // The node that receives the rows notifies the leader.
+            // Nothing to do here: the node that receives the rows notifies the leader that they were read.
             on_read: Box::pin(std::future::ready(())),
         };
         let opened = controller.reader.read(order).await;

@@ -18,7 +18,7 @@ use pgcapture_engine::{
 use super::{Definition, SourcePlan};
 
 impl SourcePlan {
-    /// Completes a plan whose statements are those of `found`.
+    /// Completes the plan with the Go version's defaults. The plan already has the statements of `found`.
     pub(super) async fn plan_go_defaults(
         &mut self,
         connection: &mut Connection,

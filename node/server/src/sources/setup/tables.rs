@@ -84,8 +84,8 @@ impl SourcePlan {
         self.warn(&source::TABLES_DROPPED, text);
     }
 
-    /// Warns of the tables that joined a pglogical replication set with rows. The agent does not see
-    /// them join, so it cannot warn.
+    /// Warns of tables that already had rows when they were added to a pglogical replication set. The agent does not
+    /// see these additions, so it cannot warn.
     pub(in crate::sources) fn warn_of_late_tables(
         &mut self,
         source: &Source,
