@@ -12,8 +12,8 @@ use tokio::time::Instant;
 const INITIAL_DELAY: Duration = Duration::from_millis(100);
 /// The maximum delay. A node that comes back is found within this time.
 const MAX_DELAY: Duration = Duration::from_secs(10);
-/// A connection that lasts this long counts as successful even if it delivered nothing. A gateway
-/// rejects a session sooner, and an unresponsive gateway is detected sooner.
+/// A connection that lasts this long counts as successful even if it delivered nothing. A rejected session
+/// or an unresponsive gateway would have ended the connection sooner.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]

@@ -1,8 +1,8 @@
-//! Waits until a subscription exists, so that one that starts at the latest change includes the
-//! program's next write.
+//! Waits until the node has stored a subscription. A new subscription that starts at the latest change is
+//! then certain to receive the program's next write.
 //!
-//! A node sends nothing when it accepts a session. Only the final status of a short extra session,
-//! which has no credits, proves that the subscription is stored.
+//! A node sends nothing when it accepts a session. This module therefore opens an extra session without
+//! credits and closes it at once. Its final status proves that the subscription is stored.
 
 use std::{future::poll_fn, sync::Arc, time::Duration};
 
@@ -13,8 +13,8 @@ use crate::{backoff::Backoff, error::Error, link::Plan};
 /// How long to wait while the node reports temporary failures, such as an election.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns once the plan's subscription exists or is rejected, or after a timeout. The stream's own
-/// session reports and retries any failure.
+/// Returns once the subscription exists or is rejected, or after a timeout. Returns no error, because the
+/// stream's main session reports and retries any failure.
 pub(crate) async fn until_subscribed(plan: &Plan, endpoint: &Endpoint) {
     let mut probe = Plan {
         shared: Arc::default(),

@@ -19,7 +19,7 @@ pub(crate) const DEDUP_WINDOW: usize = 65_536;
 
 #[derive(Debug)]
 pub(crate) struct Acknowledged {
-    /// Acknowledged checkpoints. None is later than `delivered`.
+    /// Acknowledged checkpoints, as `(lsn, seq)`. None is later than `position`.
     acked: BTreeSet<(u64, u32)>,
     limit: usize,
     /// The consumer's current position in the change order.
@@ -38,8 +38,8 @@ impl Acknowledged {
         }
     }
 
-    /// Registers an incoming message. `last` is the session's previous change, if any. Returns the
-    /// round to acknowledge the message in, and whether to hide it.
+    /// Registers an incoming message. `last` is the session's previous change, if any. Returns the `round`
+    /// to pass to `insert` when the message is acknowledged, and whether to hide the message.
     pub(crate) fn arrive(
         &mut self,
         checkpoint: &Checkpoint,
@@ -60,8 +60,8 @@ impl Acknowledged {
         (self.round, is_known)
     }
 
-    /// Remembers an acknowledged checkpoint. One from an earlier round is ignored, because the
-    /// consumer may have overwritten that change since.
+    /// Remembers an acknowledged checkpoint, unless the stream has rewound since its delivery in `round`.
+    /// After a rewind, the consumer may have overwritten that change with an older one.
     pub(crate) fn insert(&mut self, checkpoint: &Checkpoint, round: u64) {
         if checkpoint.is_dump() || round != self.round {
             return;
@@ -143,8 +143,8 @@ mod tests {
         assert!(!acknowledged.arrive(&at(0, 1), None).1);
     }
 
-    /// Each change writes its number to one of these rows. There are few changes, because later
-    /// ones would repair the damage of earlier ones.
+    /// Number of simulated rows. Each change writes its number to one row. `CHANGES` is small, because a
+    /// later change would overwrite a wrong value and hide the bug.
     const ROWS: usize = 2;
     const CHANGES: u32 = 6;
 

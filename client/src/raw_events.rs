@@ -276,8 +276,8 @@ impl RawEvents {
     }
 
     fn opening(&mut self) -> Opening {
-        // Certificates can be rotated while a stream is open. A half-written pair must not end the
-        // stream.
+        // Certificates can be rotated while a stream is open. A half-written certificate or key file must
+        // not end the stream.
         match self.plan.settings.endpoints() {
             Ok(endpoints) => self.endpoints = endpoints,
             Err(error) => {

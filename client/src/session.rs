@@ -210,7 +210,7 @@ impl Ticket {
         if let Some(request) = self.session.flush() {
             self.session.send(request).await?;
         }
-        // An empty reason would mean an acknowledgement.
+        // The gateway would treat an empty requeue reason as an acknowledgement.
         let reason = if reason.is_empty() {
             "requeued"
         } else {

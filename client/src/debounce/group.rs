@@ -23,14 +23,14 @@ pub(super) struct Changes {
     pub(super) newest_ticket: Ticket,
     /// The highest checkpoint among the changes, or `None` if they are all dumped rows.
     pub(super) last_position: Option<Checkpoint>,
-    /// Whether the row moved here from another key. Its old image is then the only record that the
-    /// old key is gone.
+    /// Whether an update changed the row's key to this key. That update's old image is then the only record
+    /// that the old key is gone.
     pub(super) is_moved: bool,
 }
 
 impl Changes {
-    /// Whether this change, which arrived after `other`, is newer than `other`. It is not if it is
-    /// a redelivery of an old change.
+    /// Whether this change, which arrived after `other`, is also newer than `other`. False for a redelivery
+    /// of an old change.
     fn is_newer_than(&self, other: &Self) -> bool {
         let own = self.newest_ticket.checkpoint();
         // Dumped rows have no comparable checkpoint, so their order in the stream decides.

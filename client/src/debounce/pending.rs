@@ -38,8 +38,8 @@ struct Slot<G> {
 }
 
 impl<G: Merge> Slot<G> {
-    /// Inserts a group at index `index`, or merges it with a neighbour there. Returns the weight
-    /// that the merge removed, which is the number of duplicate deliveries.
+    /// Inserts a group at `index`, or merges it with an adjacent group. Returns the number of duplicate
+    /// deliveries that the merge removed.
     fn join(&mut self, index: usize, group: G) -> usize {
         for neighbour in [index, index.wrapping_sub(1)] {
             let waiting = self.waiting.get(neighbour);
@@ -57,8 +57,8 @@ impl<G: Merge> Slot<G> {
         0
     }
 
-    /// Puts a returned group at the front, merging the first waiting group into it if possible. The
-    /// return value is as for [`Self::join`].
+    /// Puts an unacknowledged group back at the front, merging the first waiting group into it if possible.
+    /// Returns the number of duplicate deliveries that the merge removed.
     fn join_first(&mut self, group: G) -> usize {
         let first = self.waiting.pop_front();
         match first {

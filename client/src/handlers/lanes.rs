@@ -62,7 +62,7 @@ impl Lanes {
         let mut done = Vec::with_capacity(self.queues.len());
         for queue in &self.queues {
             let (sender, receiver) = oneshot::channel();
-            // A lane that has exited is detected below, by its dropped sender or by the count.
+            // If a lane has exited, either this send fails and `done` stays short, or its sender is dropped.
             if queue.send(Job::Barrier(sender)).await.is_ok() {
                 done.push(receiver);
             }

@@ -1,9 +1,9 @@
 //! Combines the acknowledgements of an ordered session into cumulative ones.
 //!
-//! An out-of-order acknowledgement is sent individually. It is also covered by a cumulative one
-//! once all earlier deliveries are acknowledged. A slow change therefore causes individual
-//! acknowledgements only while it is outstanding. Dumped rows that have an index and were counted
-//! individually are also identified by that index in the end.
+//! An out-of-order acknowledgement is sent individually. It is also covered by a cumulative one once all
+//! earlier deliveries are acknowledged. A slow change therefore causes individual acknowledgements only
+//! while it is outstanding. For dumped rows, the gateway only counts individual acknowledgements; the later
+//! cumulative one identifies the row by its index, if it has one.
 //!
 //! Invariant: a cumulative acknowledgement is sent for a change only if that change and all earlier
 //! deliveries were acknowledged.
@@ -20,8 +20,8 @@ use crate::checkpoint::Checkpoint;
 /// limit per session, so a consumer waits only if the gateway reads slowly.
 pub(super) const ACK_QUEUE: usize = 8_192;
 
-/// Maximum number of acknowledgements combined into one. This bounds how long those before a slow
-/// change are held back.
+/// Maximum number of acknowledgements combined into one. This bounds how many stay unsent while the
+/// consumer works on a slow change.
 const COMBINED_ACKS_MAX: u64 = 64;
 
 /// Maximum number of out-of-order acknowledgements to remember, equal to the queue's capacity.
@@ -95,8 +95,8 @@ impl AckCombiner {
         [if due { self.flush() } else { None }, None]
     }
 
-    /// Advances past the out-of-order acknowledgements that are now contiguous. Returns the last of
-    /// them that a cumulative acknowledgement can name.
+    /// Advances `acked` past the out-of-order acknowledgements that are now contiguous. Returns the last of
+    /// their checkpoints that is usable in a cumulative acknowledgement.
     fn catch_up(&mut self) -> Option<Checkpoint> {
         let mut last = None;
         while let Some(next) = self.early.remove(&self.acked) {
@@ -266,8 +266,8 @@ mod tests {
         assert_eq!(acknowledged_in_order(&rows), [(9, true)]);
     }
 
-    /// The gateway only counts individual acknowledgements. A later cumulative one with a row's
-    /// index is more precise.
+    /// For dumped rows, the gateway only counts individual acknowledgements. A later cumulative
+    /// acknowledgement carries a row's index, and so identifies the acknowledged rows exactly.
     #[test]
     fn out_of_order_row_acks_end_in_a_cumulative_ack_by_position() {
         let rows = [existing(&[0, 0, 0, 1]), existing(&[0, 0, 0, 2]), at(0)];

@@ -1,9 +1,9 @@
 //! Completes a connection string as libpq does, from a service file, the `PG*` variables and the
 //! password file.
 //!
-//! These belong to the user who runs the CLI, so they are resolved here and sent to the node within
-//! the connection string. A node never reads its own. Settings that suit only an interactive
-//! session (`PGAPPNAME`, `PGCONNECT_TIMEOUT`, `PGCLIENTENCODING`) are not forwarded.
+//! These files and variables belong to the user who runs the CLI, so they are resolved here and sent to the
+//! node within the connection string. A node never consults them on its own machine. Settings that suit
+//! only an interactive session (`PGAPPNAME`, `PGCONNECT_TIMEOUT`, `PGCLIENTENCODING`) are not forwarded.
 
 use std::{
     io,

@@ -26,8 +26,8 @@ const CA_NAME: &str = "ca";
 /// Ten years, because replacing the CA means replacing every certificate.
 const CA_DAYS: u16 = 3_650;
 
-/// The maximum validity that browsers accept. A certificate that is not renewed expires while
-/// people still remember it.
+/// Default validity of an issued certificate: the maximum that browsers accept. A limited lifetime makes
+/// renewal come up while operators still remember the certificate.
 const CERTIFICATE_DAYS: u16 = 825;
 
 /// The hosts through which the CLI reaches a node on the same machine.

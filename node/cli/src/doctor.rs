@@ -61,7 +61,8 @@ fn check(text: &str) -> Result<Check, String> {
 }
 
 impl DoctorArgs {
-    /// A newer node may report checks that this release does not list.
+    /// Whether `--only` and `--ignore` select the check `id`. The ID is a string, because a newer node may
+    /// report checks that this release does not know.
     fn selects(&self, id: &str) -> bool {
         let has = |checks: &[Check]| checks.iter().any(|it| it.id == id);
         (self.only.is_empty() || has(&self.only)) && !has(&self.ignore)
@@ -127,7 +128,7 @@ async fn gather(
         );
         return Err(Failure::usage(text).next("pass it with --url"));
     }
-    // At zero, the node would use its default.
+    // Send at least 1 ms, because the node replaces zero with its default.
     let transaction_age = args.transaction_age.0.max(Duration::from_millis(1));
     if args.database.url.is_some() {
         return database::check(&args.database, source, global.timeout.0, transaction_age).await;

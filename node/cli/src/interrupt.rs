@@ -64,8 +64,7 @@ mod tests {
         let mut other = Interrupt::listen().unwrap();
         for signal in [Signal::INT, Signal::TERM] {
             kill_process(getpid(), signal).unwrap();
-            // Once the other listener has the signal, it has arrived before `interrupt` starts
-            // waiting.
+            // Wait on `other` first, so that the signal is certain to have arrived before `interrupt` starts waiting.
             other.recv().await;
             interrupt.recv().await;
         }

@@ -8,7 +8,7 @@ use pgcapture_proto::admin::v1::{
 
 use crate::{Failure, Global, connect, sink};
 
-/// Limits a snapshot, and says whether it needs a quorum.
+/// Selects which part of the cluster's status to fetch, and whether that needs a quorum.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Scope<'a> {
     /// Only this source and its consumers, sinks and replicas.
@@ -39,7 +39,7 @@ pub(crate) async fn fetch(global: &Global, scope: Scope<'_>) -> Result<Snapshot,
             .sources
             .retain(|it| pgcapture_api::source::name_of(it) == name);
         if sources.sources.is_empty() {
-            // The node's error lists the sources that exist.
+            // Request the unknown source by name, because the node's error lists the sources that exist.
             sources
                 .sources
                 .push(admin.get_source(request).await?.into_inner());
@@ -49,7 +49,7 @@ pub(crate) async fn fetch(global: &Global, scope: Scope<'_>) -> Result<Snapshot,
     let only = only
         .and_then(|it| it.definition.clone())
         .unwrap_or_default();
-    // Without a quorum, each of these calls can wait for a timeout.
+    // Run the calls concurrently, because without a quorum each can block until it times out.
     let (consumers, sinks, replicas) = tokio::join!(
         admin.list_consumers(ListConsumersRequest {
             stream: only.stream,

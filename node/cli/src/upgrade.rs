@@ -117,7 +117,7 @@ async fn plan(global: &Global, args: PlanArgs, dry_run: bool) -> Result<UpgradeV
         copy_settings: args.copy_settings,
         replica_identity_full: args.replica_identity_full,
         dry_run,
-        // The other checks get the rest of the time.
+        // The trial restore of the schema gets half of `--timeout`, and the other checks get the rest.
         trial_timeout_micros: u64::try_from(global.timeout.0.as_micros() / 2).unwrap_or(u64::MAX),
     };
     let mut client = connect::upgrades(global).await?;

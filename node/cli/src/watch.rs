@@ -34,7 +34,7 @@ pub struct WatchArgs {
 /// load.
 pub(super) const UNTIL_INTERVAL: Span = Span(std::time::Duration::from_millis(200));
 
-/// Waiting does not cure a failed authorization.
+/// The exit code for a failed authorization, which `--until` does not retry.
 const EXIT_DENIED: u8 = 5;
 
 /// Prints the result of `fetch` according to the flags. With `is_one`, prints the first item alone
@@ -72,7 +72,7 @@ async fn show_each<T: WaitTarget>(
                 Err(failure) if failure.exit == EXIT_DENIED || Instant::now() >= deadline => {
                     return Err(failure);
                 }
-                // PostgreSQL may be restarting.
+                // Keep waiting after other errors, because PostgreSQL may be restarting.
                 Ok(false) | Err(_) => is_there = false,
             }
         }

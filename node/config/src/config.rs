@@ -106,7 +106,7 @@ impl Config {
     #[must_use]
     pub fn schema() -> Schema {
         let mut schema = schemars::schema_for!(Self);
-        // The schema is derived from the effective configuration, in which every key is set.
+        // The derived schema describes the loaded configuration, in which every key is set. A file may omit any key.
         let as_written = |schema: &mut Schema| {
             schema.remove("required");
             if schema.get("properties").is_some() {

@@ -12,13 +12,13 @@ use pgcapture_engine::cluster::{OPTION_VALUE_BYTES_MAX, Options, READER_OPTION};
 #[derive(Debug)]
 pub struct SourceOption {
     pub name: &'static str,
-    /// The text of the reference, including the valid values and the default.
+    /// The option's description in the configuration reference, including the valid values and the default.
     pub help: &'static str,
     /// Parses a value into the agent's settings. The error says what to correct.
     apply: fn(&mut AgentLimits, &str) -> Result<(), String>,
 }
 
-/// All source options, ordered by name. A released option must keep accepting its stored values.
+/// All source options, ordered by name. An option must keep accepting the values that earlier releases stored.
 pub const SOURCE_OPTIONS: &[SourceOption] = &[
     SourceOption {
         name: "poll_slot",

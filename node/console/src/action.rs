@@ -13,7 +13,7 @@ use pgcapture_proto::admin::v1::{
 
 use crate::{backend::Access, error::Error, grpc::Api, paths};
 
-/// The default timeout of the commands.
+/// Timeout of an action. Equal to the CLI's default `--timeout`.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,14 +48,14 @@ pub(crate) enum Input {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Spec {
     pub(crate) action: Action,
-    /// The last segment of the action's address.
+    /// The last segment of the action's URL path.
     pub(crate) slug: &'static str,
     pub(crate) label: &'static str,
     /// The arguments of `pgcapture`, with the placeholders `{name}` and `{value}`.
     command: &'static str,
     pub(crate) input: Option<Input>,
     pub(crate) effect: &'static str,
-    /// What can be lost. The visitor must confirm this.
+    /// A warning that describes what the action can lose. If set, the visitor must confirm it.
     pub(crate) loss: Option<&'static str>,
 }
 

@@ -30,7 +30,7 @@ const FILES: [(&str, &str, &str); 4] = [
     ),
 ];
 
-/// The directory of the files. It changes with their content, so a browser may cache them for ever.
+/// The URL prefix of the assets. It contains a hash of their content, so a browser may cache them forever.
 pub(crate) static BASE: LazyLock<String> = LazyLock::new(|| {
     let mut hasher = DefaultHasher::new();
     FILES.hash(&mut hasher);

@@ -12,14 +12,14 @@ pub type TokenHash = [u8; 32];
 pub trait Backend: Debug + Send + Sync {
     fn hash_token(&self, token: &str) -> TokenHash;
 
-    /// `connection` holds the extensions of the HTTP request.
+    /// Whether the request arrived over TLS. `connection` holds the extensions of the HTTP request.
     fn is_tls(&self, connection: &Extensions) -> bool;
 
     /// Authenticates a request by its connection and its token.
     ///
     /// # Errors
     ///
-    /// Returns why the request gets no access at all.
+    /// The request is denied all access. The error gives the reason.
     fn admit(
         &self,
         connection: &Extensions,
@@ -34,15 +34,15 @@ pub trait Backend: Debug + Send + Sync {
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub node: String,
-    /// The port of the HTTP listener. It is part of the cookie's name, because the nodes on one host
-    /// share their cookies.
+    /// The port of the HTTP listener. It is part of the session cookie's name, because a browser shares
+    /// cookies between all ports of a host.
     pub port: u16,
     /// The accepted host names, besides `localhost` and IP addresses.
     pub hosts: Vec<String>,
 }
 
-/// The permissions of an authenticated visitor. `api` enforces them. The flags select which controls
-/// a page shows, and who may see the shared sample.
+/// The permissions of an authenticated visitor. `api` enforces them. The flags select which controls a page
+/// shows, and whether the visitor may see the cached cluster status.
 #[derive(Clone, Debug)]
 pub struct Access {
     pub may_monitor: bool,

@@ -37,16 +37,16 @@ use crate::{backend::Access, error::Error};
 /// Maximum number of changes in one result.
 const ROWS_MAX: usize = 50;
 
-/// Maximum number of concurrent searches on a node. A further search waits for [`QUEUE_TIMEOUT`].
+/// Maximum number of concurrent searches on a node. Another search waits up to [`QUEUE_TIMEOUT`] for its turn.
 const SEARCHES_MAX: usize = 2;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// No further window begins after this time.
+/// Time budget of a search. Once it is used up, the search reads no further window of the change log.
 const SEARCH_TIME: Duration = Duration::from_secs(2);
-/// The same for the live tail, which repeats every two seconds.
+/// Time budget of one poll of the live tail, which repeats every two seconds.
 const LIVE_TIME: Duration = Duration::from_millis(20);
 
-/// The first window: this many bytes of WAL, or this many changes of a larger transaction.
+/// Size of the first window: `WINDOW_BYTES` of WAL, or `WINDOW_CHANGES` changes within a large transaction.
 const WINDOW_BYTES: u64 = 16 * 1024;
 const WINDOW_CHANGES: u64 = 128;
 
@@ -74,11 +74,11 @@ pub(crate) struct Range {
 
 #[derive(Debug, Default)]
 pub(crate) struct Matches {
-    /// The newest first.
+    /// The matching changes, newest first.
     pub(crate) rows: Vec<Row>,
     /// The end of the searched range.
     pub(crate) newest: Checkpoint,
-    /// Where to continue, unless the whole range was searched.
+    /// The checkpoint from which to continue searching backwards. `None` if the whole range was searched.
     pub(crate) older: Option<Checkpoint>,
     /// A window that could not be read, with the reason. It lies between `rows` and `older`.
     pub(crate) unread: Option<(Window, Error)>,
@@ -185,7 +185,8 @@ async fn backwards(
     Ok(matches)
 }
 
-/// Windows grow quickly over WAL with few changes, and stay short enough to finish.
+/// Returns the factor by which the next window grows, given how long the last one took to read. Windows
+/// grow quickly over WAL with few changes, and stop growing when reads are slow.
 const fn growth(took: Duration) -> u64 {
     match took.as_millis() {
         0..50 => 8,
@@ -194,7 +195,8 @@ const fn growth(took: Duration) -> u64 {
     }
 }
 
-/// All changes of a transaction have its commit LSN, so a large one is divided by sequence number.
+/// Returns the start of the window that ends at `from`. Within a large transaction it steps back by
+/// sequence number, because all changes of a transaction share its commit LSN.
 fn step_back(from: Checkpoint, scale: u64) -> Checkpoint {
     let changes = u32::try_from(WINDOW_CHANGES.saturating_mul(scale)).unwrap_or(u32::MAX);
     if from.seq != u32::MAX && from.seq > changes {

@@ -22,7 +22,7 @@ use tonic::{Code, Response, Status};
 
 use crate::{error::Error, grpc::Api, visit::Visit};
 
-/// More sources would take longer than a browser or a proxy waits.
+/// Maximum number of sources checked in one run. More would take longer than a browser or a proxy waits.
 pub(crate) const SOURCES_MAX: usize = 20;
 const SOURCES_AT_ONCE: usize = 4;
 
@@ -65,7 +65,7 @@ pub(crate) fn run<'a>(
     })
 }
 
-/// Removes everything that does not belong to `name`, unless that is empty.
+/// Reduces `snapshot` to the source `name`. An empty name keeps all sources, but fails if there are too many.
 fn narrow(snapshot: &mut Snapshot, name: &str) -> Result<(), Error> {
     let sources = &mut snapshot.sources.sources;
     if name.is_empty() && sources.len() > SOURCES_MAX {

@@ -40,7 +40,7 @@ const HEADERS: [(&str, &str); 7] = [
     ("referrer-policy", "same-origin"),
     ("cross-origin-opener-policy", "same-origin"),
     ("cross-origin-resource-policy", "same-origin"),
-    // Idle browser connections must not use up the few connections that health probes share.
+    // Disable keep-alive, so that idle browsers do not use up the connection limit shared with health probes.
     ("connection", "close"),
 ];
 
@@ -63,7 +63,7 @@ pub(crate) async fn check(
             request.extensions_mut().insert(host);
             next.run(request).await
         }
-        // The style sheet would be rejected too, so this is no page.
+        // Respond with JSON, because the request for an error page's style sheet would be rejected too.
         Err(error) => json::failure(&error),
     };
     let headers = response.headers_mut();

@@ -27,10 +27,10 @@ use tower::Service;
 
 use crate::error::Error;
 
-/// A list waits twice for two seconds if a node is frozen.
+/// Default timeout of a call. If another node is frozen, a list call can wait for it twice, two seconds each time.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Lets a forwarded call fail first, because its error names the node.
+/// Added to the local timeout, so that a forwarded call times out first. Its error names the unresponsive node.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(500);
 
 /// Maximum size of a response, and so of a row that the console can show.
@@ -45,7 +45,7 @@ pub struct Api {
 }
 
 impl Api {
-    /// `credentials` are added to every request, for the node's guard.
+    /// `credentials` are added to every request, so that the node can authorize it.
     #[must_use]
     pub const fn new(routes: Routes, credentials: Extensions) -> Self {
         Self {

@@ -7,20 +7,20 @@ use jiff::Timestamp;
 /// How long points are kept.
 pub(crate) const SPAN_SECONDS: i64 = 3_600;
 
-/// A series has one point for this many seconds, besides its newest point.
+/// A series keeps one point per interval of this length. A later sample in the interval replaces the point.
 const SPACING_SECONDS: i64 = 10;
 
-/// Samples that are further apart have no rate, and no line between them.
+/// If two samples are further apart than this, no rate is computed and the chart draws no line between them.
 pub(crate) const GAP_SECONDS: i64 = 45;
 
-/// An unknown value is NaN, which keeps a point small.
+/// One point of a chart. An unknown value is NaN, which takes less memory than an `Option`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Point {
     /// Seconds since the Unix epoch.
     pub(crate) at: i64,
     pub(crate) delay_seconds: f32,
     pub(crate) retained_bytes: f32,
-    /// The highest rate among the point's samples.
+    /// The peak changes per second among the samples that were merged into this point.
     pub(crate) rate: f32,
 }
 
@@ -45,7 +45,8 @@ struct Series {
 pub(crate) struct History(BTreeMap<String, Series>);
 
 impl History {
-    /// Records all objects that exist, and forgets the others. Only the first `charted_max` keep points.
+    /// Records the readings, and drops every series that has no reading. Only the first `charted_max`
+    /// readings keep chart points; the others keep only their rate.
     pub(crate) fn record<'a>(
         &mut self,
         readings: impl Iterator<Item = Reading<'a>>,

@@ -14,7 +14,7 @@ use pgcapture_engine::{codes::node::CONSOLE_REJECTED, excerpt::excerpt};
 
 use crate::error::Error;
 
-/// A proxy does not have to add any of these, so they catch only the usual configurations.
+/// Headers that reveal a proxy. A proxy need not add any of them, so they detect only common configurations.
 const PROXY_HEADERS: [&str; 6] = [
     "forwarded",
     "via",
@@ -24,7 +24,7 @@ const PROXY_HEADERS: [&str; 6] = [
     "x-real-ip",
 ];
 
-/// The accepted host of a request.
+/// The `Host` of a request that has passed the checks.
 #[derive(Clone, Debug)]
 pub(crate) struct Host {
     pub(crate) authority: Authority,
@@ -62,7 +62,7 @@ pub(crate) fn check(
         let next = "use the console's own pages; a proxy must pass on the Host header unchanged";
         return Err(Error::new(&CONSOLE_REJECTED, text, next));
     }
-    // A browser sends HTTP/1.1, but nginx uses HTTP/1.0 by default, and adds no header.
+    // HTTP/1.0 also reveals a proxy: browsers send HTTP/1.1, while nginx defaults to 1.0 and adds no proxy header.
     host.is_local &=
         version != Version::HTTP_10 && !PROXY_HEADERS.iter().any(|it| headers.contains_key(*it));
     Ok(host)

@@ -34,7 +34,7 @@ pub(crate) fn subject(subject: &Subject) -> String {
     }
 }
 
-/// A sink's or a replica's own page includes its delay.
+/// Returns the URL of the page that shows the delay of a consumer, sink or replica.
 pub(crate) fn destination(kind: Kind, name: &str) -> String {
     match kind {
         Kind::Consumer => item("/lag", name),

@@ -32,8 +32,8 @@ use crate::{
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The interval while a page is open. It grows by a second for every [`OBJECTS_PER_SECOND`] sources and
-/// destinations, which keeps the cost of sampling level.
+/// The minimum sampling interval while a page is open. The interval grows by a second for every
+/// [`OBJECTS_PER_SECOND`] sources and destinations, to limit the cost in a large cluster.
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
 const INTERVAL_MAX: Duration = Duration::from_secs(8);
 const OBJECTS_PER_SECOND: usize = 2_500;
@@ -44,12 +44,12 @@ const WATCHED_FOR: Duration = Duration::from_secs(15);
 /// How long a request waits for a first sample, or for the sample after an action.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum number of destinations with a chart. The latest ones are chosen.
+/// Maximum number of destinations with a chart. They are chosen by severity, and then by longest delay.
 const CHARTED_DESTINATIONS_MAX: usize = 200;
 
 const RECENT_EVENTS: u32 = 6;
 
-/// The status of the cluster as one kind of visitor may see it.
+/// The cluster's status for display, either complete or with row values redacted.
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) at: Timestamp,
@@ -58,7 +58,7 @@ pub(crate) struct Report {
     pub(crate) snapshot: Snapshot,
     pub(crate) lags: Vec<LagView>,
     pub(crate) overview: OverviewView,
-    /// The newest first.
+    /// The recent events, newest first.
     pub(crate) events: Result<Vec<EventView>, Error>,
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct Report {
 struct Sample {
     began: Instant,
     full: Arc<Report>,
-    /// Without the error texts that may quote a row.
+    /// The report without the error texts that may quote row values.
     redacted: Arc<Report>,
 }
 
@@ -207,7 +207,7 @@ impl Sampler {
     }
 }
 
-/// Returns the lists without row values, or `None` if they have none.
+/// Returns a copy of `lists` with row values redacted from error texts, or `None` if there is nothing to redact.
 fn redacted(lists: &Lists) -> Option<Lists> {
     let (mut sinks, mut replicas) = (lists.sinks.clone(), lists.replicas.clone());
     sinks.iter_mut().for_each(|it| it.redact());

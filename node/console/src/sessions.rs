@@ -52,7 +52,7 @@ impl Sessions {
         let id: u128 = rand::random();
         sessions.insert(id, (token, now));
         let secure = if is_secure { "; Secure" } else { "" };
-        // With Strict, a link from an alert would always ask for the token again.
+        // With `SameSite=Strict`, following a link from an alert would always ask for the token again.
         format!(
             "{}={id:032x}; Path=/; HttpOnly; SameSite=Lax{secure}",
             self.cookie_name
@@ -76,7 +76,7 @@ impl Sessions {
         u128::from_str_radix(cookie(headers, &self.cookie_name)?, 16).ok()
     }
 
-    /// Ignores poisoning, because each change is a single call.
+    /// Ignores lock poisoning. Each update is a single map operation, so a panic cannot leave the map inconsistent.
     fn lock(&self) -> MutexGuard<'_, HashMap<u128, (TokenHash, Instant)>> {
         self.by_id.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -70,7 +70,7 @@ async fn to_file(global: &Global, args: &BackupArgs) -> Result<BackupSummary, Fa
     Ok(summary)
 }
 
-/// Fails unless the path is free, an empty file or an earlier backup.
+/// Fails if the path exists, unless it is an empty file or an earlier backup.
 fn check_replaceable(path: &Path) -> io::Result<()> {
     let is_file = match path.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

@@ -38,7 +38,8 @@ use crate::{
 /// The number of sources that a node checks at once.
 const SOURCES_AT_ONCE: usize = 4;
 
-/// The exit code of an unreachable node, which is a finding. Other failures are the caller's.
+/// The exit code for an unreachable node. That failure is reported as a finding; any other failure to fetch
+/// the cluster's status is returned as an error.
 const UNREACHABLE: u8 = 6;
 
 type Client = DoctorServiceClient<Authorised>;
@@ -146,7 +147,7 @@ async fn check_sources(
     let each = stream::iter(&sources.sources).map(async |source| {
         let call = CheckSourceRequest {
             name: name_of(source).to_owned(),
-            // Leaves time to probe the owner and to send the findings.
+            // The rest of `--timeout` is for probing the source's owner and sending the findings.
             budget_millis: millis(global.timeout.0 / 3 * 2),
             transaction_age_millis: millis(request.transaction_age),
         };
@@ -175,7 +176,7 @@ fn add_statuses(bundle: &mut Bundle, snapshot: Snapshot) -> Result<(), Failure> 
     add(bundle, "replicas", snapshot.replicas)
 }
 
-/// Adds the change logs, the dumps and the events, which no check needs.
+/// Adds the status of change logs and dumps, and the events, to the support bundle. No check needs them.
 async fn add_history(global: &Global, bundle: &mut Bundle) -> Result<(), Failure> {
     let streams = async {
         let listed = connect::admin(global)

@@ -71,7 +71,7 @@ pub(super) async fn check(
 }
 
 fn connection(args: &DatabaseArgs) -> Result<Config, Failure> {
-    // Exit code 3 would mean that a check of the database has failed.
+    // Report an invalid URL with exit code 2. For `doctor`, exit code 3 means that a check has failed.
     let url = address::complete(args.url.as_deref().unwrap_or_default());
     let url = url.map_err(|failure| Failure { exit: 2, ..failure })?;
     let parsed = Config::parse(&url);

@@ -47,8 +47,7 @@ pub(super) async fn run(global: &Global, id: &str) -> Result<(), Failure> {
     }
 }
 
-/// Watches until the dump has ended. In the error type, `None` stands for an interruption, which
-/// only the caller produces.
+/// Watches until the dump has ended. Never returns `Err(None)`, which the caller uses for Ctrl-C.
 async fn follow(
     global: &Global,
     id: &str,

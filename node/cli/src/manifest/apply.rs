@@ -95,7 +95,7 @@ fn invalid(error: &ConfigError) -> Failure {
     Failure::silent(2)
 }
 
-/// Prints the rejections of a plan at their lines, and fails if there are any.
+/// Prints each change that the plan rejects, with its line in the manifest. Fails if there are any.
 fn reject(document: &Document, plan: &Plan) -> Result<(), Failure> {
     let problems = plan.rejections.iter().map(|it| {
         let origin = document.origin(&it.id, it.key.as_deref().unwrap_or_default());

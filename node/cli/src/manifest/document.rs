@@ -21,7 +21,7 @@ pub(super) const VERSION: &str = "1";
 
 const VERSION_KEY: &str = "version";
 
-/// The tables that a source can have.
+/// The TOML sub-tables that a source's section can have.
 const SOURCE_TABLES: [&str; 2] = ["options", "wal_guard"];
 
 type Key<'i> = Spanned<DeString<'i>>;
@@ -30,7 +30,7 @@ type Item<'i> = Spanned<DeValue<'i>>;
 #[derive(Debug)]
 pub(super) struct Document {
     pub(super) manifest: Manifest,
-    /// The location of each key of an object. The empty key is the object's name.
+    /// The location in the file of each object's keys. The empty key maps to the location of the object's name.
     origins: BTreeMap<ObjectId, BTreeMap<String, Origin>>,
     file: SourceText,
 }
@@ -43,7 +43,7 @@ fn origin(key: &Key<'_>, item: &Item<'_>) -> Origin {
     }
 }
 
-/// Returns the problem of an unknown key, with the nearest of the `known` keys or all of them.
+/// Builds the error for an unknown key. It suggests the most similar `known` key, or else lists them all.
 pub(super) fn unknown_key(name: &str, place: &str, known: &[&str], origin: Origin) -> Problem {
     let help = match nearest(name, known.iter().copied()) {
         Some(near) => format!("did you mean \"{near}\"?"),
@@ -211,7 +211,7 @@ impl Parser {
                 Some(_) => self.unknown_table(&id, name, origin(key, item)),
             }
         }
-        // A key that is misspelled or invalid would also be reported as missing.
+        // Stop here, or a misspelled or invalid key would be reported a second time as missing.
         if self.problems.len() > problem_count {
             return;
         }
@@ -245,7 +245,7 @@ impl Parser {
             let problem = unknown_key(path, &format!("in {id}"), &known, origin(key, item));
             return self.problems.push(problem);
         };
-        // This source option also has a key of its own.
+        // The source option `reader` is also a top-level key, so treat both spellings as the same key.
         let path = match path.strip_prefix(key::OPTION_PREFIX) {
             Some(key::READER) if id.kind == Kind::Source => key::READER,
             _ => path,
@@ -263,7 +263,7 @@ impl Parser {
     }
 }
 
-/// Validates a name. A consumer gets the spelling that a node lists it under.
+/// Validates a name. The consumer names `STREAM/` and `STREAM/STREAM` become `STREAM`, as a node lists them.
 fn object_id(kind: Kind, name: &str) -> Result<ObjectId, String> {
     let (first, canonical) = match name.split_once('/').filter(|_| kind == Kind::Consumer) {
         Some((stream, consumer)) if consumer.is_empty() || consumer == stream => (stream, stream),

@@ -51,7 +51,8 @@ pub async fn run(global: &Global, args: ExportArgs) -> Result<(), Failure> {
     }
 }
 
-/// A node's configuration is a TOML file too, so a mistyped path must not replace it.
+/// Writes the manifest to `path`. Refuses to replace a non-empty file that is not a manifest, because a
+/// mistyped path could name the node's configuration file.
 fn write(path: &Path, text: &str) -> Result<(), Failure> {
     let is_manifest = |(name, old): (String, String)| Document::parse(&name, &old).is_ok();
     let has_content = fs::metadata(path).is_ok_and(|it| it.is_file() && it.len() > 0);

@@ -70,7 +70,7 @@ const REPLICA: &[(&str, Convert)] = &[
     (key::RATE, rate),
 ];
 
-/// Every other key of a sink is an option.
+/// The fixed keys of a sink. Any key that is not listed here is a sink option.
 const SINK: &[(&str, Convert)] = &[
     (key::SOURCE, name),
     (key::TO, |it| sink_option(key::TO, it)),
@@ -80,7 +80,7 @@ const SINK: &[(&str, Convert)] = &[
 
 const CONSUMER: &[(&str, Convert)] = &[(key::START, start)];
 
-/// The keys of a source that has a database, besides its URL.
+/// The keys, besides the URL, that apply only to a source with a database.
 const DATABASE_KEYS: [&str; 7] = [
     key::PASSWORD,
     key::SLOT,
@@ -284,7 +284,7 @@ fn slot(value: &DeValue<'_>) -> Converted {
     }
 }
 
-/// Returns the one spelling of a connection string that has no password.
+/// Returns the canonical form of a connection string. Fails if the string contains a password.
 pub(super) fn canonical_url(address: &str) -> Result<String, String> {
     let split = postgres::Config::split_password(address.trim());
     let (url, password) = split.map_err(|error| error.to_string())?;
@@ -297,7 +297,8 @@ pub(super) fn canonical_url(address: &str) -> Result<String, String> {
     Ok(config.redacted())
 }
 
-/// The `PG*` variables do not complete it, so that a file means the same for every user.
+/// Converts a `url` value. Missing parameters are not taken from the `PG*` variables, so that a manifest
+/// means the same for every user.
 fn url(value: &DeValue<'_>) -> Converted {
     text(canonical_url(string(value)?)?)
 }
@@ -333,7 +334,7 @@ fn max_ranges(value: &DeValue<'_>) -> Converted {
 }
 
 fn max_lag(value: &DeValue<'_>) -> Converted {
-    // The API counts microseconds, and takes zero for the default.
+    // The API takes microseconds and treats zero as "use the default", so reject zero.
     match u64::try_from(parse::<Span>(value)?.0.as_micros()) {
         Ok(micros) if micros > 0 => text(Span(Duration::from_micros(micros))),
         _ => Err("it must be greater than 0".to_owned()),
@@ -362,13 +363,13 @@ fn source_option(name: &str, value: &DeValue<'_>) -> Converted {
     text(value)
 }
 
-/// Joins a list as the flags of `sink add` do.
+/// Converts a sink option to text. A list is joined with the same separator that `sink add` uses.
 fn sink_option(name: &str, value: &DeValue<'_>) -> Converted {
     let joined = match value.is_array() {
         true => strings(value)?.join(if name == "filter" { ";" } else { "," }),
         false => scalar(value)?,
     };
-    // An empty template variable would otherwise disable a mask or a filter.
+    // Reject an empty rule. An unset variable in a generated manifest would otherwise disable a mask or a filter.
     if joined.is_empty() && RULE_OPTIONS.contains(&name) {
         return Err("it is empty; omit the key to have no such rule".to_owned());
     }

@@ -7,7 +7,7 @@ use pgcapture_engine::manifest::{
 
 use crate::show::plain::plain;
 
-/// Returns a value without the query of a sink's URL.
+/// Returns the value for display. A sink's URL is shown without its query string, which may contain a secret.
 pub(super) fn printable(kind: Kind, key: &str, value: &Value) -> Value {
     match value {
         Value::Text(text) if kind == Kind::Sink => Value::Text(redact(key, text)),
@@ -36,11 +36,11 @@ pub(super) fn key(name: &str) -> String {
     }
 }
 
-/// The result has no terminal control characters, so printing it cannot change its meaning.
+/// Quotes `text` as a TOML string. Terminal control characters are escaped, so the result can be printed unchanged.
 fn string(text: &str) -> String {
     if text.contains('"') && !text.contains('\'') && plain(text) == text {
         return format!("'{text}'");
     }
-    // TOML has all of JSON's escapes, which `plain` also uses.
+    // JSON string escapes, including those that `plain` adds, are also valid in TOML.
     plain(&serde_json::Value::from(text).to_string()).into_owned()
 }

@@ -31,7 +31,7 @@ const NAMED_MAX: usize = 10;
 pub(super) struct Report<'a> {
     global: &'a Global,
     plan: &'a Plan,
-    /// In the order of the plan's steps.
+    /// One result for each step of the plan, in the same order.
     results: Vec<(StepState, Outcome)>,
 }
 
@@ -137,7 +137,7 @@ impl<'a> Report<'a> {
         self.print(&out)
     }
 
-    /// Records the result of the step at `index`, and prints what is new about it.
+    /// Records and prints the result of the step at `index`. Details that were already printed are not repeated.
     pub(super) fn record(
         &mut self,
         index: usize,

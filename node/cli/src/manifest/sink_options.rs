@@ -19,7 +19,7 @@ use super::{
     keys,
 };
 
-/// Returns the settings of a sink that the API calls options.
+/// Returns a sink's options for the API: all of its text settings except the source and the start position.
 pub(super) fn options(settings: &Settings) -> Options {
     let option = |(name, value): (&String, &Value)| match value {
         Value::Text(text) if name != key::SOURCE && name != key::START => {

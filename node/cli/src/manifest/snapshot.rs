@@ -69,9 +69,10 @@ impl Clients {
 #[derive(Debug, Default)]
 pub(super) struct Snapshot {
     pub(super) cluster: Cluster,
-    /// The definitions exactly as they are stored. Changing a dump source's rate must repeat them.
+    /// Each replica's definition, exactly as stored. A request that changes a dump source's rate must
+    /// resend the whole definition.
     pub(super) replicas: BTreeMap<String, ReplicaDefinition>,
-    /// The reason for each source whose database could not be read.
+    /// The error message for each source whose database could not be read.
     pub(super) uninspected: BTreeMap<String, String>,
 }
 
@@ -129,7 +130,8 @@ impl Snapshot {
         })
     }
 
-    /// Adds the settings that only a source's database has, unless the manifest omits them.
+    /// Adds the settings that must be read from each source's database: DDL capture and the output plugin.
+    /// Skips a source for which `manifest` sets neither.
     async fn inspect(&mut self, clients: &Clients, manifest: Option<&Manifest>) {
         let is_needed = |id: &ObjectId| {
             let has_key = |it: &Settings| it.get(key::DDL).or(it.get(key::PLUGIN)).is_some();
@@ -204,7 +206,7 @@ fn set_list(settings: &mut Settings, key: &str, items: &[String]) {
 }
 
 fn set_login(settings: &mut Settings, url: &str, password: &str) {
-    // Only a newer release can have stored a URL that this one cannot parse.
+    // Keep a URL that fails to parse as it is. Only a newer release can have stored such a URL.
     let canonical = canonical_url(url).ok().filter(|_| !url.is_empty());
     set_text(settings, key::URL, canonical.as_deref().unwrap_or(url));
     set_text(settings, key::PASSWORD, password);
@@ -262,7 +264,8 @@ fn replica_settings(replica: &ReplicaDefinition) -> Settings {
     settings
 }
 
-/// A URL with a hidden query gets its `declared` value if that is the stored one.
+/// Converts a sink to manifest settings. The node returns only a digest for a URL's hidden query string. If
+/// the digest matches the `declared` URL, that URL is used; otherwise a placeholder is appended.
 fn sink_settings(sink: &Sink, details: &SinkDetails, declared: Option<&Settings>) -> Settings {
     let mut settings = Settings::default();
     set_text(&mut settings, key::SOURCE, &sink.source);

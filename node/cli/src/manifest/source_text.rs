@@ -32,7 +32,7 @@ fn masked_line(line: &str) -> String {
         }
         _ => MASK.to_owned(),
     };
-    // Only a mask can make the line longer, and a mask is ASCII.
+    // Cut to the original length. Any excess is part of the ASCII mask, so the cut cannot split a character.
     let shown = shown.get(..line.len()).unwrap_or(&shown);
     format!("{shown}{}", " ".repeat(line.len() - shown.len()))
 }

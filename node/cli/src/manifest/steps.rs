@@ -114,7 +114,8 @@ impl Runner<'_> {
         Ok(Outcome::checked(checks))
     }
 
-    /// A dry run of a seek validates the name before it looks for the stream.
+    /// Checks a consumer with a dry-run seek. The node validates the name before it looks up the stream, so
+    /// this also works if an earlier step has yet to create the stream.
     async fn check_consumer(&mut self, step: &Step) -> Result<Option<Outcome>, Failure> {
         let request = SeekConsumerRequest {
             uri: step.id.name.clone(),
@@ -135,8 +136,8 @@ impl Runner<'_> {
         dry_run: bool,
     ) -> Result<Vec<Check>, Failure> {
         let (definition, take_slot) = (Some(source_definition(&name, settings)), self.take_slot);
-        // "require" fails if the database already records DDL for another source, where enabling
-        // DDL capture afterwards works.
+        // Use "auto" and enable DDL capture after adding the source. "require" would fail if the database
+        // already records DDL for another source.
         let is_off = settings.get(key::DDL) == Some(&Value::Flag(false));
         let ddl = if is_off { "off" } else { "auto" }.to_owned();
         if dry_run {
@@ -339,8 +340,8 @@ fn source_definition(name: &str, settings: &Settings) -> SourceDefinition {
     }
 }
 
-/// Sets only the settings that change. It never allows another server or takes a slot back, because
-/// both can lose changes.
+/// Builds a request with only the changed settings. It never permits switching to a different server or
+/// taking a slot back from another installation, because both can lose changes.
 fn source_change(step: &Step, settings: &Settings, dry_run: bool) -> ChangeSourceRequest {
     let mut request = ChangeSourceRequest {
         name: step.id.name.clone(),
@@ -366,7 +367,7 @@ fn source_change(step: &Step, settings: &Settings, dry_run: bool) -> ChangeSourc
             _ => match (source_option(name).map(str::to_owned), &change.to) {
                 (Some(option), Some(_)) => drop(request.options.insert(option, text)),
                 (Some(option), None) => request.unset_options.push(option),
-                // DDL capture has its own call.
+                // DDL capture is changed by a separate RPC.
                 (None, _) => {}
             },
         }

@@ -20,7 +20,7 @@ pub(crate) trait WaitTarget: View {
     /// Returns whether the condition is met.
     fn reaches(&self, until: Until) -> bool;
 
-    /// Returns the source whose committed changes must all be captured before this is caught up.
+    /// Returns the source that must have captured all committed changes before this item counts as caught up.
     fn source(&self) -> Option<&str> {
         None
     }

@@ -13,7 +13,7 @@ use crate::show::{
 /// A connected consumer counts as caught up below this lag.
 const CAUGHT_UP_BYTES: u64 = 64 * 1024;
 
-/// A sink writes in batches, so a smaller lag is normal.
+/// A sink's subscription is reported as lagging above this size. Less is normal, because sinks write in batches.
 const SINK_LAGGING_BYTES: u64 = 256 * 1024 * 1024;
 
 impl View for ConsumerView {

@@ -9,10 +9,12 @@ use crate::{Failure, show::plain::plain};
 /// The report shows this many statements of a fix. `--fix-sql` prints more.
 const STATEMENTS_SHOWN_MAX: usize = 3;
 
-/// Keeps the application's statements from queuing for long behind an `ALTER TABLE` that waits.
+/// First line of the fix script. An `ALTER TABLE` that waits for a lock blocks the application's
+/// statements, so the wait is limited.
 const SCRIPT_START: &str = "SET lock_timeout = '3s';\n";
 
-/// Lists the findings that need attention by subject, or all findings, and then the totals.
+/// Formats the findings, grouped by subject, and then the totals. Without `shows_all`, lists only the
+/// findings that need attention.
 pub(crate) fn text(report: &ReportView, shows_all: bool) -> String {
     let mut out = String::new();
     for findings in report.findings.chunk_by(|a, b| a.subject == b.subject) {
@@ -42,7 +44,7 @@ pub(crate) fn text(report: &ReportView, shows_all: bool) -> String {
     out
 }
 
-/// One failure can keep dozens of checks from running. They are shown as one entry.
+/// Whether both checks were skipped for the same reason. One failure can skip dozens, so they are shown as one entry.
 fn have_one_cause(a: &FindingView, b: &FindingView) -> bool {
     [a.status, b.status] == [Status::NotRun; 2]
         && (&a.evidence, &a.detail) == (&b.evidence, &b.detail)
@@ -158,7 +160,7 @@ pub(crate) fn fix_script(report: &ReportView) -> Result<String, Failure> {
     Ok(out)
 }
 
-/// Escapes line breaks, which would turn the rest of a name into SQL.
+/// Formats `text` as an SQL comment. Line breaks are escaped, because the text after one would run as SQL.
 fn comment(text: &str) -> String {
     format!("-- {}\n", plain(text))
 }

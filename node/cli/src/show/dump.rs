@@ -206,7 +206,7 @@ impl WaitTarget for DumpView {
     }
 }
 
-/// A dump in a list, where the hints cover only problems.
+/// A dump as a row of a list. Its hint shows problems, but omits the lines for the dump's `readings`.
 #[derive(Serialize)]
 #[serde(transparent)]
 pub(crate) struct ListedDump(pub(crate) DumpView);

@@ -199,7 +199,7 @@ impl WaitTarget for SourceView {
         let is_reading = matches!(self.state.as_str(), "following" | "catching_up");
         match until {
             Until::Healthy => is_reading,
-            // The caller also waits for the end of the WAL. The lag never reaches zero on a busy server.
+            // The lag never reaches zero on a busy server, so the caller waits for a fixed WAL position instead.
             Until::CaughtUp | Until::Done => self.state == "following",
         }
     }

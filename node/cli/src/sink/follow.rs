@@ -35,20 +35,22 @@ const FIRST_RETRIES_MAX: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Goal {
     Running,
-    /// The sink runs, and has no approved stale table left. The sink's option `retry_for` limits the
-    /// wait for a failing target. A failing dump is retried until it is cancelled.
+    /// The sink is running and has no resync pending. Stale tables that still need the user's approval do not count.
+    ///
+    /// The sink's option `retry_for` limits the wait for a failing target. A failing dump is retried until
+    /// it is cancelled.
     Resynced,
 }
 
 impl Goal {
-    /// Returns whether the goal is reached, or why waiting is pointless. `waited` counts from the last
-    /// time that the sink was running, or was retrying during a resync.
+    /// Returns whether the goal is reached, or an error if waiting longer is pointless. `waited` is the
+    /// time since the sink was last running, or last retrying during a resync.
     fn judge(self, sink: &SinkView, waited: Duration, timeout: Duration) -> Result<bool, Failure> {
         let is_resync = self == Self::Resynced;
         let exit = match sink.state {
             SinkState::Running if !is_resync => return Ok(true),
             SinkState::Running if sink.is_resyncing() => return Ok(false),
-            // Cancelling a dump withdraws the approval of its tables.
+            // No resync is pending. If its dump was cancelled, the tables are still stale, which is a failure.
             SinkState::Running => match sink.resync_problem() {
                 Some(problem) if !sink.stale.is_empty() => return Err(failure(1, &problem)),
                 Some(_) | None => return Ok(true),
@@ -168,7 +170,7 @@ impl Watcher<'_> {
         if self.goal == Goal::Resynced && sink.dump.is_some() {
             self.dump_id.clone_from(&sink.dump);
         }
-        // A sink that is not running has an error to report, which a failure here must not hide.
+        // Fetch the dump only for a running sink. Otherwise a failure of that call could hide the sink's own error.
         let id = self.dump_id.clone();
         let Some(id) = id.filter(|_| sink.state == SinkState::Running) else {
             return Ok(SinkProgressView { sink, dump: None });
@@ -189,7 +191,7 @@ impl Watcher<'_> {
             self.active_at = Instant::now();
         }
         let (waited, timeout) = (self.active_at.elapsed(), self.global.timeout.0);
-        // The dump's last state distinguishes a finished resync from a cancelled one, and may arrive later.
+        // Also wait for the dump's final state, which may arrive later. It shows whether the resync was cancelled.
         let has_dump_ended = status.dump.as_ref().is_none_or(DumpView::has_ended);
         let is_reached = self.goal.judge(sink, waited, timeout)? && has_dump_ended;
         if is_resync && is_reached {

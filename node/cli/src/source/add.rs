@@ -144,7 +144,7 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
         ddl,
     };
     let mut view = SourceView::from(add(global, client, request).await?);
-    // The agent reports its tables only some seconds after it has started.
+    // Show the planned tables, because the agent reports its tables only some seconds after it has started.
     if view.status.tables.is_none() && global.output.is_human_readable() {
         view.captured_tables = plan.tables;
     }

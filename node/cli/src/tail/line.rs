@@ -202,7 +202,7 @@ fn truncate(out: &mut String, start: usize, max: Option<usize>) {
     out.push_str(&format!("…<{count} characters; --full shows them>"));
 }
 
-/// Escapes the terminal control characters from `start` on. JSON keeps its meaning.
+/// Escapes the terminal control characters in `out[start..]`. The escapes are JSON's, so JSON stays equivalent.
 fn escape_controls(out: &mut String, start: usize) {
     if let Cow::Owned(escaped) = plain(out.get(start..).unwrap_or_default()) {
         out.replace_range(start.., &escaped);

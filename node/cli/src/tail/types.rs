@@ -33,7 +33,7 @@ pub(super) struct TypeCache {
     unknown: HashSet<u32>,
     /// Time of the last failed lookup.
     failed_at: Option<Instant>,
-    /// The source's incarnation that the cache describes. A switchover starts another, with other OIDs.
+    /// The source incarnation that the cache describes. A switchover starts a new incarnation, with different OIDs.
     incarnation: u16,
 }
 
@@ -41,7 +41,7 @@ fn lsn(message: &CaptureMessage) -> Option<Lsn> {
     message.checkpoint.as_ref().map(|it| Lsn(it.lsn))
 }
 
-/// Splits `messages` where the meaning of OIDs can change.
+/// Splits `messages` into runs with the same source incarnation, because OIDs can differ between incarnations.
 pub(super) fn by_incarnation(
     messages: &[CaptureMessage],
 ) -> impl Iterator<Item = &[CaptureMessage]> {
@@ -50,7 +50,8 @@ pub(super) fn by_incarnation(
 }
 
 impl TypeCache {
-    /// Fetches the types and names that `messages` need and that are not cached. They must be from one incarnation.
+    /// Fetches the types and names that `messages` need and that are not cached. All messages must be from
+    /// the same incarnation.
     pub(super) async fn fetch_missing(
         &mut self,
         global: &Global,

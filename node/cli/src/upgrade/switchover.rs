@@ -88,7 +88,7 @@ pub(super) async fn run(
     failure(&upgrade).map_or(Ok(()), Err)
 }
 
-/// Only the latest switchover is stored, so the result of an earlier one is unknown.
+/// Returns the error for a switchover whose result is lost because a later one started. Only the latest is stored.
 fn replaced(which: &UpgradeRequest) -> Failure {
     Failure {
         exit: 1,

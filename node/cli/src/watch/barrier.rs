@@ -16,7 +16,7 @@ pub(super) struct Barrier {
 }
 
 impl Barrier {
-    /// Returns whether the change logs of all these sources have reached their barrier.
+    /// Returns whether each of these sources has been captured up to its WAL position in `ends`.
     pub(super) async fn is_passed(
         &mut self,
         global: &Global,

@@ -42,8 +42,8 @@ const WAIT_MIN: Duration = Duration::from_secs(1);
 /// Upper bound for the timeouts that delay a failover or an error.
 const TIMEOUT_MAX: Duration = Duration::from_mins(10);
 
-/// Upper bound for `agent.probe_interval`. Commits can wait for a probe when pgcapture must take over
-/// as the synchronous standby, and so does the capture of new tables.
+/// Upper bound for `agent.probe_interval`. The capture of new tables waits for the next probe. Commits can
+/// also wait for it, when pgcapture must take over as the synchronous standby.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
 /// Upper bound for `limits.max_row`. A gRPC message is limited to 2 GiB and a PostgreSQL row to 1

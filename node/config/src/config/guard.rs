@@ -13,7 +13,7 @@ use super::{
 };
 use crate::units::{Percent, Size};
 
-/// Only alerts. The threshold is half of the space that a small disk can spare.
+/// The default only raises an alert, at half of the limit. The limit is the space that a small disk can spare.
 const DEFAULT_GUARD: WalGuard = WalGuard {
     limit_bytes: 8 << 30,
     alert_percent: 50,

@@ -33,7 +33,7 @@ struct Mount<'a> {
     /// The cgroup that appears at the mount point. In a container it may be the container's own.
     cgroup: &'a str,
     point: &'a str,
-    /// The name in `/proc/self/cgroup`, which is empty for v2.
+    /// The controller's name in `/proc/self/cgroup`. Empty for cgroup v2.
     controller: &'static str,
     limit_files: &'static [&'static str],
 }

@@ -84,12 +84,13 @@ impl Query {
         }
     }
 
-    /// The old row counts too, so that an UPDATE that changes the key is found under both keys.
+    /// Whether `change` matches the key filter. The old row is checked too, so that an UPDATE that changes
+    /// the key is found under both keys.
     pub(super) fn matches_key(&self, change: &Change, key: &[&Field], types: &Types) -> bool {
         if self.key.is_empty() {
             return true;
         }
-        // The query is trimmed, and the values of `char(n)` are padded.
+        // Compare trimmed values, because the query is trimmed and `char(n)` values are padded.
         let has_value = |field: &Field, value: &str| {
             text_of(field, types).is_some_and(|it| it.trim() == value.trim())
         };
@@ -105,7 +106,7 @@ impl Query {
             || self.key.split(',').all(has_pair)
     }
 
-    /// Returns the first column that the key names and `change` lacks.
+    /// Returns the first column that is named in the key filter but missing from `change`.
     pub(super) fn unknown_column(&self, change: &Change) -> Option<&str> {
         let mut names = self
             .key

@@ -17,7 +17,7 @@ use pgcapture_values::{Types, Value, growth, text};
 /// A larger value is not converted to text.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
-/// The characters that are shown of all values of a row. Each value gets an equal share, within limits.
+/// Total number of characters shown for a row's values. Each value gets an equal share, clamped to `VALUE_CHARS`.
 const ROW_CHARS: usize = 8_000;
 const VALUE_CHARS: std::ops::RangeInclusive<usize> = 40..=2_000;
 
@@ -28,14 +28,14 @@ const DDL_COLUMNS: [&str; 3] = ["query", "role", "search_path"];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Cell {
-    /// The text, and a hash of the whole value.
+    /// The value's text, possibly shortened, and a hash of the whole value.
     Value(String, u64),
     Null,
     /// A TOASTed value that an UPDATE did not change, which PostgreSQL omits.
     Unchanged,
-    /// PostgreSQL sends old values only with `REPLICA IDENTITY FULL`.
+    /// An old value that is unknown. PostgreSQL sends old values only with `REPLICA IDENTITY FULL`.
     NotSent,
-    /// The row did not exist.
+    /// The row does not exist on this side of the change: before an INSERT, or after a DELETE.
     Absent,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct Row {
     /// `column=value` pairs, or a description for a message without a row.
     pub(crate) key: String,
     pub(crate) columns: Vec<Column>,
-    /// The old values come from the previous change of the same row.
+    /// Whether some old values were filled in from the previous change of the same row.
     pub(crate) has_earlier_values: bool,
 }
 
@@ -181,14 +181,14 @@ fn columns(change: &Change, key: &[&Field], unchanged: &[String], types: &Types)
     let count = change.new.len().max(change.old.len()).max(1);
     let chars_max = (ROW_CHARS / count).clamp(*VALUE_CHARS.start(), *VALUE_CHARS.end());
     let old: HashMap<_, _> = change.old.iter().map(|it| (it.name.as_str(), it)).collect();
-    // An old row omits its NULLs, so a column outside the key shows that the row is whole.
+    // If the old row has a non-key column, PostgreSQL sent the whole row, so its missing columns are NULL.
     let is_old_whole = !change.old.iter().all(|it| is_key(&it.name));
     let column = |name: &str, after: Cell| {
         let before = match (change.op(), old.get(name)) {
             (Operation::Insert, _) => Cell::Absent,
             (_, Some(field)) => cell(field, types, chars_max),
             (_, None) if is_old_whole => Cell::Null,
-            // PostgreSQL sends the old key whenever it changes.
+            // PostgreSQL sends the old key whenever it changes, so this key column is unchanged.
             (_, None) if is_key(name) => after.clone(),
             (_, None) => Cell::NotSent,
         };
@@ -214,12 +214,12 @@ fn columns(change: &Change, key: &[&Field], unchanged: &[String], types: &Types)
         .collect()
 }
 
-/// Takes old values that PostgreSQL did not send from the previous change of the same row. `rows` must
-/// have all changes of its rows within a range, the newest first.
+/// Fills in old values that PostgreSQL did not send, from the previous change of the same row. `rows` must
+/// be ordered newest first, and must not skip any change of a row that it contains.
 pub(super) fn fill_earlier_values(rows: &mut [Row]) {
     let mut latest: HashMap<(String, String), Vec<Column>> = HashMap::new();
     for row in rows.iter_mut().rev() {
-        // These events, and a changed key, can change rows that have no change of their own.
+        // A TRUNCATE, gap, DDL or key change can alter a row without a change under its key, so forget all values.
         if row.columns.is_empty()
             || row.operation == "DDL"
             || row.columns.iter().any(|it| it.is_key && it.is_changed())

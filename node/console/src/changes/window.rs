@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{error::Error, grpc::Api};
 
-/// Only a very large transaction, or a change log on an unreachable node, takes this long.
+/// Timeout for reading one window. Only a very large transaction or an unreachable node takes this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Clone, Copy, Debug)]
@@ -24,13 +24,14 @@ pub(crate) struct Window {
     pub(crate) up_to: Checkpoint,
 }
 
-/// How close the changes that were read came to the query. It explains an empty result.
+/// How closely the scanned changes matched the query. Used to explain an empty result.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Closest {
-    /// No change had the table and the operation.
+    /// No change matched the table and operation filters.
     #[default]
     Nothing,
-    /// Some did, but none had all columns that the key names. This is one that was missing.
+    /// Some changes matched the table and operation, but none had all the columns in the key filter. Holds
+    /// the name of one missing column.
     Table(String),
     Columns,
 }

@@ -91,17 +91,17 @@ pub(crate) fn names(names: Vec<String>) -> Html {
     Block::Names(names).into()
 }
 
-/// A block that the script loads from `url` once, because it may take seconds.
+/// A block that the browser loads separately from `url`, once, because its content may take seconds to produce.
 pub(crate) fn deferred(url: String, fallback: Html) -> Html {
     Block::Deferred { url, fallback }.into()
 }
 
-/// A statement with its severity, its cause and its fix.
+/// A status message with its severity, its cause and its fix.
 #[derive(Template)]
 #[template(path = "notice.html")]
 pub(crate) struct Notice {
     level: &'static str,
-    /// The page's main statement, which is larger.
+    /// Whether this is the page's main status message, which is displayed larger.
     is_verdict: bool,
     title: String,
     detail: String,
@@ -164,7 +164,7 @@ struct Stage {
     name: String,
     about: &'static str,
     value: String,
-    /// The start and the width of its bar, in percent.
+    /// The start of the stage's bar. It and `width` are percentages of the total delay.
     offset: f64,
     width: f64,
     is_longest: bool,
@@ -178,7 +178,7 @@ const STAGE_TEXTS: [&str; 4] = [
 ];
 
 impl StageBars {
-    /// `is_late` marks the longest stage as the cause.
+    /// If `is_late` is set, the longest stage is highlighted as the cause of the delay.
     pub(crate) fn new(stages: &Stages, is_late: bool) -> Self {
         let seconds = stages.all().map(|(_, it)| it.unwrap_or_default());
         let (total, longest) = (

@@ -16,7 +16,7 @@ const INTERVALS: u8 = 4;
 /// The widths of the time axis in seconds. The smallest that holds all points is used.
 const SPANS: [i64; 3] = [240, 1_200, SPAN_SECONDS];
 
-/// The steps of an axis in seconds.
+/// Candidate tick intervals for a value axis that shows durations, in seconds.
 const TIME_STEPS: [f64; 20] = [
     0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.0, 5.0, 10.0, 15.0, 30.0, 60.0, 120.0, 300.0,
     900.0, 1_800.0, 3_600.0, 21_600.0,
@@ -33,12 +33,12 @@ pub(crate) enum Measure {
 #[template(path = "chart.html")]
 pub(crate) struct Chart {
     description: String,
-    /// From the top.
+    /// The labels of the value axis, from top to bottom.
     values: Vec<String>,
     times: Vec<String>,
     /// One path for each run of points without a gap, in a box of 100 by 100.
     runs: Vec<Run>,
-    /// The height and the label of the limit.
+    /// The y coordinate and the label of the horizontal line that marks a limit.
     limit: Option<(f64, String)>,
 }
 
@@ -68,7 +68,7 @@ impl Measure {
         }
     }
 
-    /// Returns a round step of the axis, such that the axis includes `most`.
+    /// Returns a round tick interval, large enough that the value axis includes `most`.
     fn step(self, most: f64) -> f64 {
         let least = most / f64::from(INTERVALS);
         let round = |unit: f64| {

@@ -6,7 +6,7 @@ use askama::Template;
 #[template(path = "form.html")]
 pub(crate) struct Form {
     action: String,
-    /// The form changes something, so it is posted, and its fields are stacked.
+    /// Whether the form changes state. Such a form is sent with POST, and its fields are stacked vertically.
     is_post: bool,
     fields: Vec<Field>,
     submit: &'static str,

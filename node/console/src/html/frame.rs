@@ -45,15 +45,15 @@ pub(crate) struct Page {
 /// The parts of a page that depend on the visitor and the node.
 #[derive(Default)]
 pub(crate) struct Context {
-    /// Empty unless the visitor is admitted. The page then has no navigation.
+    /// The node's name. Empty if the visitor is not authenticated, in which case the page has no navigation.
     pub(crate) node: String,
     pub(crate) theme: &'static str,
     pub(crate) has_session: bool,
-    /// The severity of the overview's verdict, and when it was sampled.
+    /// The cluster's overall health, and when it was sampled.
     pub(crate) sampled: Option<(Severity, Timestamp)>,
     /// Notices above the content.
     pub(crate) notices: Vec<Html>,
-    /// The confirmation of an action. Updates of the page keep it.
+    /// The message that confirms a completed action. It stays when the page refreshes automatically.
     pub(crate) done: Option<Html>,
 }
 
@@ -116,7 +116,7 @@ impl Page {
         blocks.into_iter().fold(self, Self::with)
     }
 
-    /// Marks a page that must not be requested again automatically.
+    /// Disables the page's automatic refresh.
     pub(crate) fn not_live(self) -> Self {
         Self {
             is_live: false,
@@ -124,7 +124,7 @@ impl Page {
         }
     }
 
-    /// A page with a temporary error stays live, so that it recovers.
+    /// Sets the HTTP status. A 4xx status disables the automatic refresh; after other errors, a refresh may succeed.
     pub(crate) fn with_status(self, status: StatusCode) -> Self {
         Self {
             status,
@@ -141,7 +141,7 @@ impl Page {
         self.section == section
     }
 
-    /// A page that is not updated has no verdict, because it would become outdated.
+    /// Returns the cluster's health indicator. `None` on a page that does not refresh, where it would become outdated.
     fn verdict(&self) -> Option<(&'static str, &'static str)> {
         let (severity, _) = self.context.sampled.filter(|_| self.is_live)?;
         let text = match severity {

@@ -98,8 +98,8 @@ pub(crate) fn lines(parts: impl IntoIterator<Item = Html>) -> Html {
     Inline::Lines(parts.into_iter().collect()).into()
 }
 
-/// Shows a next step, with the commands in it as code. It is a command or SQL itself, or has commands between
-/// backticks.
+/// Renders a suggested next step, with its commands formatted as code. `next` is either a bare command or
+/// SQL statement, or prose that contains commands.
 pub(crate) fn advice(next: &str) -> Html {
     let is_command = next.starts_with("pgcapture ") && !next.contains([';', ',']);
     let is_sql = next.starts_with("ALTER ") && next.ends_with(';');

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use crate::{error::Error, visit::Visit};
 
-/// Takes the request and the name in its path, which is empty for a list.
+/// An endpoint's handler. It takes the request and the object name from the URL path, which is empty for a list.
 type Call = dyn Fn(Visit, String) -> BoxFuture<'static, Result<Value, Error>> + Send + Sync;
 
 pub(super) struct Endpoint {

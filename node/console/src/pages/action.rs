@@ -1,4 +1,4 @@
-//! The pages of an action: its argument, then its effect and command with a confirmation, then its call.
+//! The steps of an action: ask for its argument, show its effect and equivalent command for confirmation, then run it.
 
 use axum::{
     Extension,
@@ -124,7 +124,7 @@ fn field(request: &Request, input: Input, name: &str, value: &str) -> Field {
     }
 }
 
-/// Validates a seek with a dry run, and says from where it moves.
+/// Validates a seek with a dry run, and describes the consumer's old and new position. `None` for other actions.
 async fn preview(
     request: &Request,
     spec: &Spec,

@@ -31,17 +31,17 @@ use crate::{
 struct List {
     stream: String,
     rows: Vec<Row>,
-    /// Where the script polls for newer rows.
+    /// The URL that the browser polls for newer rows.
     newer: Option<String>,
-    /// The page that continues the search.
+    /// The URL of the page that continues the search with older changes.
     older: Option<String>,
-    /// The rows are to be added to a list that is already shown.
+    /// Whether the rows extend a list that the browser already shows.
     is_update: bool,
     notice: Option<Html>,
     empty: Html,
 }
 
-/// Returns the commit time for the list, which has a date unless that is today, and for the details.
+/// Returns the commit time in two formats: a short one for the list, without today's date, and a full one.
 fn committed(row: &Row) -> (String, String) {
     let format = |pattern| {
         row.committed
@@ -118,7 +118,7 @@ pub(super) async fn page(request: &Request) -> Result<Page, Error> {
 }
 
 fn form<'a>(query: &'a Query, mut streams: Vec<&'a str>) -> Form {
-    // The status may be older than a new source, and does not list the streams of a custom resolver.
+    // Always offer the requested stream. The cached status may lack a new source or a custom resolver's streams.
     if !streams.contains(&query.stream.as_str()) {
         streams.push(&query.stream);
     }
@@ -171,9 +171,10 @@ fn range(params: &Params) -> Result<Range, Error> {
 }
 
 impl List {
-    /// Returns the search for all changes of the row.
+    /// Returns the URL of a search for all changes of this row.
     fn history_of(&self, row: &Row) -> Option<String> {
-        // A key search cannot express a shortened value or one with a comma, nor a pattern every name.
+        // The key filter cannot express a shortened value or a value with a comma. The table filter is a
+        // pattern, so it is used only for simple names.
         let is_plain = row.key.split(',').all(|it| it.contains('=')) && !row.key.contains('…');
         let is_simple_name = row
             .table
@@ -260,7 +261,7 @@ fn no_match(query: &Query, closest: &Closest, is_live: bool) -> Html {
     }
 }
 
-/// The command has no filter for a key.
+/// Returns the equivalent `pgcapture tail` command. It omits the key filter, which `tail` does not have.
 fn tail_command(query: &Query) -> String {
     let mut command = format!("pgcapture tail {}", shell_word(&query.stream));
     match query.operation.as_str() {

@@ -26,7 +26,7 @@ use crate::{
     visit::Visit,
 };
 
-/// A shorter list has no search field.
+/// A list gets a search field only if it has more items than this.
 const SEARCH_ABOVE: usize = 10;
 
 pub(super) struct Request {
@@ -57,7 +57,7 @@ impl Request {
         specs.map(|it| button(address(&it), it.label)).collect()
     }
 
-    /// Returns a test of whether any of an item's texts contains the search field's text.
+    /// Returns a predicate that is true if any of an item's texts contains the search term, ignoring case.
     pub(super) fn search(&self) -> impl Fn(&[&str]) -> bool + use<> {
         let wanted = self.param("q").trim().to_lowercase();
         move |texts| wanted.is_empty() || texts.iter().any(|it| it.to_lowercase().contains(&wanted))
@@ -116,7 +116,7 @@ pub(super) fn respond(
     page.respond()
 }
 
-/// The first sample waits for nodes that do not respond.
+/// Returns the placeholder page shown until the first status sample is ready. Unresponsive nodes delay that sample.
 pub(super) fn loading(visit: &Visit) -> Response {
     let notice = Notice::new(
         Severity::Note,

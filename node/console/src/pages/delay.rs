@@ -18,7 +18,7 @@ pub(super) fn cause_badge(lag: &LagView) -> Html {
     badge(lag.severity, lag.cause.label())
 }
 
-/// Returns the verdict, the stages and the charts of one destination.
+/// Returns the summary, the delay by stage and the charts of one consumer, sink or logical replica.
 pub(super) fn explanation(request: &Request, lag: &LagView) -> [Html; 3] {
     let mut verdict = Notice::new(lag.severity, &lag.title, &lag.detail)
         .fix(&lag.code, &lag.next)

@@ -18,7 +18,7 @@ use crate::{
     sampler::Memory,
 };
 
-/// The diagram shows the sources and destinations that need attention most, and links to the rest.
+/// Maximum number of sources in the diagram. It shows those that need attention most, and links to the rest.
 const SOURCES_MAX: usize = 6;
 const DESTINATIONS_MAX: usize = 6;
 

@@ -63,7 +63,7 @@ async fn ask(
     let params =
         Params::parse(request.uri().query().unwrap_or_default().as_bytes()).unwrap_or_default();
     let to = paths::local(params.get("to"));
-    // The form must not invite a token over a connection that would be rejected anyway.
+    // Do not ask for a token on a connection that would be rejected even with a valid one.
     match shared
         .backend
         .admit(request.extensions(), None, host.is_local)

@@ -1,4 +1,4 @@
-//! The overview: the verdict, the further problems, the flow of changes and the recent events.
+//! The overview page: the cluster's overall health, any other problems, the flow of changes and the recent events.
 
 use pgcapture_api::{
     lag::Severity,
@@ -22,7 +22,7 @@ use crate::{
     paths,
 };
 
-/// The further problems beyond this number are only counted.
+/// Maximum number of problems listed besides the main one. The rest are only counted.
 const OTHERS_MAX: usize = 5;
 
 pub(super) fn page(request: &Request) -> Page {

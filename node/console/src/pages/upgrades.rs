@@ -60,7 +60,7 @@ pub(super) async fn page(request: &Request) -> Result<Page, Error> {
         .replicas
         .as_deref()
         .map_err(|it| Error::from(it.clone()))?;
-    // The other database of an upgrade is a logical replica with the whole schema.
+    // Find the sources that may have an upgrade: each upgrade has a logical replica with the whole schema.
     let whole = replicas
         .iter()
         .filter(|it| it.follower.as_ref().is_some_and(|it| it.whole_schema));
@@ -199,7 +199,7 @@ fn checklist(upgrade: &UpgradeView) -> Checklist {
     Checklist(vec![plan, copy, follow, rehearse, cut_over, finish])
 }
 
-/// `is_current` says that the new database has caught up.
+/// `is_current` is true if the new database has caught up.
 fn switchover_steps(upgrade: &UpgradeView, is_current: bool) -> [Step; 3] {
     let is_cut_over = upgrade.cut_over;
     let run = |line: &str| command(line.replace("SOURCE", &shell_word(&upgrade.source)));

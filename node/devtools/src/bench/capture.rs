@@ -287,8 +287,8 @@ impl<'a> Load<'a> {
         let cost = meter.read();
         check_reader(&agent, self.reader)?;
         if agent.status().borrow().reader.name == ReaderMode::Log.as_str() {
-            // Advancing the slot is part of the WAL reader's cost on the server, and a drain does
-            // not wait for it.
+            // Wait for the slot to advance. That is part of the WAL reader's cost on the server, and the
+            // agent's shutdown does not wait for it.
             let end = node.log.tail().borrow().resume_lsn;
             let moved = format!(
                 "SELECT count(*) > 0 FROM pg_replication_slots \

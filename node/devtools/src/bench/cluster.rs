@@ -393,8 +393,8 @@ impl ClusterBench<'_> {
         let status = cluster.get_cluster(GetClusterRequest {}).await?;
         let leader = status.into_inner().leader;
         let mut connection = self.database.connect().await?;
-        // A node that was declared down in the meantime reads no slots, because slots do not move
-        // back automatically.
+        // Kill the eligible node that reads the most slots. A node that was declared down earlier reads
+        // none, because slots do not move back automatically.
         let mut missing: BTreeMap<String, String> = readers(&mut connection).await?;
         let slots = |name: &str| missing.values().filter(|node| *node == name).count();
         let victims = (0..).map(nodes::name).zip(&mut nodes.all);

@@ -307,8 +307,8 @@ async fn generated(
         let message = timeout(IDLE_TIMEOUT, stream.message()).await;
         let mut received = message.context("timed out waiting for a message on the stream")??;
         turn.received().await;
-        // Each message gets its own acknowledgement, but those of messages that arrived together
-        // are passed between threads together.
+        // Each message gets its own acknowledgement. The acknowledgements for messages that arrived
+        // together are queued as one entry, which saves hand-offs between threads.
         let mut acks = Vec::new();
         loop {
             acks.push(take(received.context("the stream ended")?, tally)?);

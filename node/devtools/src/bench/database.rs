@@ -255,7 +255,7 @@ impl Database {
         self.create_slot(BASE_SLOT).await
     }
 
-    /// Prepares the table, and writes `rows` changes and an end marker. Returns the WAL before the marker.
+    /// Prepares the table, and writes `rows` changes and an end marker. Returns the LSN range of the changes.
     pub(super) async fn write_backlog(
         &self,
         table: Table,

@@ -81,7 +81,7 @@ fn forward(mut from: &TcpStream, mut to: &TcpStream, delay: Duration) -> io::Res
     })
 }
 
-/// The client of a failed connection reports the error itself.
+/// Logs only at debug level, because the client of a failed connection reports the error itself.
 fn log_failure(result: io::Result<()>) {
     if let Err(error) = result {
         tracing::debug!(%error, "a delayed connection has ended");

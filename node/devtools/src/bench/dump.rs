@@ -1,8 +1,8 @@
 //! `bench dump`: dumps a table from a standby to one consumer in another process.
 //!
-//! The baseline is `COPY (SELECT * …) TO STDOUT (FORMAT binary)` of the same rows to `/dev/null`.
-//! Our timing runs from the request until the consumer has received the last row and responded. It
-//! includes planning, snapshots and the splice.
+//! The baseline is `COPY (SELECT * …) TO STDOUT (FORMAT binary)` of the same rows to `/dev/null`. Our
+//! timing runs from the request until the consumer has received the last row and responded. It includes
+//! planning, snapshots and merging the rows into the change stream.
 //!
 //! With `--instances`, the workers are processes, there are several servers, and each worker has
 //! one consumer and one baseline COPY. With `--latency`, the benchmark instead measures another
@@ -53,8 +53,8 @@ const FILL_ROWS: u64 = 100_000;
 /// disk.
 const SETTINGS: [(&str, &str); 1] = [("wal_init_zero", "off")];
 
-/// Timeout for a dump to finish after its rows are acknowledged. The final sweep still has to read
-/// the table.
+/// Timeout for a dump to finish after its rows are acknowledged. The dump still has to scan the table for
+/// rows that moved between ranges.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The kind of dump source.
@@ -234,7 +234,7 @@ impl<'a> DumpBench<'a> {
             format!("CALL {SCHEMA}.load(0, {rows}, {FILL_ROWS}, false)"),
             format!("ALTER TABLE {live} RENAME TO rows"),
             format!("CREATE TABLE {live} (LIKE {dumped} INCLUDING ALL)"),
-            // Without this, the first reader would do extra work that benefits all later readers.
+            // Vacuum now, or the first timed reader would pay for setting hint bits and later readers would not.
             format!("VACUUM (ANALYZE) {dumped}"),
             "CHECKPOINT".to_owned(),
         ]);

@@ -38,16 +38,16 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The gRPC frame header: compression flag and length.
 const HEADER_BYTES: usize = 5;
 
-/// `CaptureMessage.checkpoint`, `CaptureBatch.messages`, `CaptureAck.checkpoint`.
+/// The protobuf tag of `CaptureMessage.checkpoint`, `CaptureBatch.messages` and `CaptureAck.checkpoint`.
 const FIELD_1: u8 = 0x0a;
 
-/// `CaptureMessage.batch`.
+/// The protobuf tag of `CaptureMessage.batch`.
 const BATCH: u8 = 0x42;
 
-/// `CaptureRequest.ack`.
+/// The protobuf tag of `CaptureRequest.ack`.
 const ACK: u8 = 0x12;
 
-/// `CaptureAck.cumulative` and its value.
+/// The protobuf encoding of `CaptureAck.cumulative = true`.
 const CUMULATIVE: [u8; 2] = [0x18, 1];
 
 pub(super) async fn connect(address: &str) -> anyhow::Result<Channel> {

@@ -184,7 +184,7 @@ pub(super) fn server_cpu(pid: u32) -> Duration {
     loop {
         let ((_, reaped_before), running) = (own(), running_children_ticks(pid));
         let (ticks, reaped) = own();
-        // A child that was reaped meanwhile may be counted twice or not at all.
+        // Retry if a child was reaped during the scan, because it may be counted twice or not at all.
         if reaped <= reaped_before {
             return Duration::from_secs_f64((ticks + reaped + running) / TICKS_PER_SECOND);
         }

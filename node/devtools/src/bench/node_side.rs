@@ -105,7 +105,7 @@ impl LogFactory {
             "Apache Pulsar is not installed: run `deploy/quickstart install --test`, or specify a running \
              broker with --log pulsar://BROKER:6650/public/default/bench",
         )?;
-        // Entries are read later, and no subscription retains them until then.
+        // Retain all entries, because they are read later and no Pulsar subscription retains them until then.
         pulsar.keep_everything("public/default").await?;
         let keeper = Self {
             backend: pulsar.topic("bench").parse()?,

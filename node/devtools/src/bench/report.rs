@@ -99,11 +99,11 @@ pub(super) struct Report {
     fields: Map<String, Value>,
     headline: Vec<String>,
     lines: Vec<[String; 3]>,
-    /// The kind of third column.
+    /// The content of the table's third column: `SPREADS`, `AIMS` or `NOTES`.
     pub(super) third_column: u8,
 }
 
-/// The kinds of third column.
+/// Values of `third_column`: the column shows the minimum and maximum, a target value, or a note.
 const SPREADS: u8 = 0;
 pub(super) const AIMS: u8 = 1;
 pub(super) const NOTES: u8 = 2;

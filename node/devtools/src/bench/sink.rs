@@ -1,4 +1,4 @@
-//! `bench sink`: the speed of the sinks, each compared with a peer or a limit in the same run.
+//! `bench sink`: the speed of the sinks, each compared with a baseline that is measured in the same run.
 //!
 //! Every round has a new table, a new node process and an empty target, and ends with a check that
 //! the target has all rows. The servers are those of the sinks' tests.

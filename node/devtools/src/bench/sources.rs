@@ -21,7 +21,7 @@ use super::{
 
 const TRANSACTION_ROWS: u64 = 1_000;
 
-/// More than the slots, walsenders or sessions that one source uses.
+/// Slots, walsenders and connections to allow on the server for each source, with room to spare.
 const SERVER_LIMIT_PER_SOURCE: u64 = 8;
 
 /// Arguments of `bench sources`.

@@ -119,7 +119,8 @@ impl Sinks {
         format!("secrets = {secrets}\n[sinks]\nallow = {allow}")
     }
 
-    /// Configures a node process, which does not inherit the variables named `PGCAPTURE_*`.
+    /// Configures a node process. Allowed `env:` secrets are passed explicitly, because the process does
+    /// not inherit variables named `PGCAPTURE_*`.
     pub(super) fn configure(&self, setup: NodeSetup) -> NodeSetup {
         let names = self.secrets.iter().filter_map(|it| it.strip_prefix("env:"));
         let variables = names.filter_map(|name| Some((name, std::env::var(name).ok()?)));

@@ -87,7 +87,7 @@ impl ConsoleCosts {
 /// Returns the number of bytes received.
 async fn load_first_page(node: &Node) -> anyhow::Result<usize> {
     let mut page = get(node, "/").await?;
-    // A node that needs long for its first sample sends a placeholder without a verdict.
+    // Until its first status sample is ready, the node sends a placeholder page, so retry.
     for _ in 0..REQUESTS_PER_PATH {
         if !page.contains("verdict") {
             page = get(node, "/").await?;

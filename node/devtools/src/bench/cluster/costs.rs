@@ -130,8 +130,8 @@ pub(super) async fn measure_idle(nodes: &Nodes, seconds: u64) -> anyhow::Result<
     mark.window(nodes).await
 }
 
-/// Reads a cluster state metric from the most up-to-date node. The metric only grows here, so that
-/// is the maximum.
+/// Reads a cluster state metric from the most up-to-date node. During the benchmark the metric only grows,
+/// so that node has the highest value.
 async fn max_metric(nodes: &Nodes, name: &str) -> anyhow::Result<u64> {
     let pages = nodes.all.iter().map(|node| node.page("/metrics"));
     let values = try_join_all(pages).await?;

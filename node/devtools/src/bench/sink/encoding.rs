@@ -44,7 +44,7 @@ const FORMATS: [(&str, Format, bool); 3] = [
     ("debezium_without_schema", Format::Debezium, false),
 ];
 
-/// It selects the batches of a Kafka sink. Nothing connects to it.
+/// A dummy destination, used only to get the settings of a Kafka sink. Nothing connects to it.
 const DESTINATION: &str = "kafka://127.0.0.1/bench";
 
 /// An encoder, and its CPU time in each round.

@@ -81,7 +81,7 @@ struct Round<'a> {
     kafka: &'a Kafka,
     debezium: Option<&'a Debezium<'a>>,
     has_schema: bool,
-    /// The topic prefixes have the same length, because each record contains its prefix.
+    /// pgcapture's topic prefix. It is as long as `peer_prefix`, because the prefix adds to each record's size.
     prefix: String,
     peer_prefix: String,
 }

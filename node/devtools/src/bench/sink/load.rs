@@ -110,7 +110,7 @@ impl Round<'_> {
         })
     }
 
-    /// Starts a node whose sink has everything to write ahead of it.
+    /// Starts a node with a sink, and prepares the backlog or table that the sink has yet to write.
     async fn prepare(&self) -> anyhow::Result<Pipeline<'_>> {
         let (setup, to) = (self.setup, self.destination()?);
         let (database, rows) = (setup.database, setup.args.rows());
@@ -141,7 +141,7 @@ impl Round<'_> {
         Ok(pipeline)
     }
 
-    /// Spares the table's first reader the work that benefits all later readers.
+    /// Vacuums the table, so that the first timed reader does not pay for setting hint bits.
     async fn vacuum(&self) -> anyhow::Result<()> {
         let vacuum = format!("VACUUM (ANALYZE) {SCHEMA}.t");
         let statements = [vacuum, "CHECKPOINT".to_owned()];
@@ -231,7 +231,7 @@ impl Round<'_> {
         );
         let storage = server.query(&largest).await?.into_iter().flatten().next();
         let storage = storage.flatten().context("the sink has created no table")?;
-        // Merges have removed the first version of updated rows, so the last one is repeated.
+        // ClickHouse keeps one version per key, so export the updated rows twice to get `rows` rows in total.
         let mut prepared = Vec::new();
         for count in [keys, rows - keys] {
             let export =
@@ -243,7 +243,7 @@ impl Round<'_> {
         server
             .query(&format!("CREATE TABLE {table} AS {DATABASE}.{storage}"))
             .await?;
-        // Its merges would slow the baseline.
+        // Drop the sink's table, because its background merges would slow the baseline.
         server
             .query(&format!("DROP TABLE {DATABASE}.{storage} SYNC"))
             .await?;

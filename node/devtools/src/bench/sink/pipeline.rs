@@ -38,7 +38,7 @@ const SLOT: &str = "pgcapture_bench_sink";
 /// Interval for polling the sink's progress, which limits the accuracy of a timing.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Interval for polling a program only to notice its failure.
+/// Interval for checking whether a program under test has failed.
 pub(super) const FAILURE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A sink that writes no row for this long has lost rows or hangs.
@@ -53,7 +53,7 @@ pub(super) struct Setup<'a> {
 }
 
 impl Setup<'_> {
-    /// Starts a report with the parameters of all modes.
+    /// Starts a report with the parameters that all modes share.
     pub(super) fn report(self) -> Report {
         let options = Some(self.args.option.clone()).filter(|it| !it.is_empty());
         Report::new("sink")

@@ -22,8 +22,8 @@ struct Commit {
     changes: u64,
 }
 
-/// Times are relative to an arbitrary fixed instant. The queue is bounded because the writers stop
-/// when the reader lags.
+/// The commits that the reader has not read yet. Times are relative to an arbitrary fixed instant. The
+/// queue is bounded because the writers stop when the reader lags.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     unread: VecDeque<Commit>,
@@ -44,8 +44,8 @@ impl Backlog {
         });
     }
 
-    /// Records the reader's progress. A commit counts as read only when that is observed, so a late
-    /// poll cannot hide lag.
+    /// Records the reader's progress. A commit counts as unread until a poll sees it read, so a late poll
+    /// can overstate the lag but never hide it.
     pub(super) fn observe(&mut self, reached: Reached, now: Duration) {
         while let Some(oldest) = self.unread.front() {
             self.lag_max = self.lag_max.max(now.saturating_sub(oldest.at));

@@ -81,7 +81,7 @@ pub(super) async fn trial(
     // Count the last call as lasting until the next one would have been due.
     let seconds = backlog.committed_at.as_secs_f64().max(changes / pace.rate);
     let committed = match failed_by {
-        // The rate that the disk has space for over a whole trial.
+        // Report the rate at which the available disk space would last for a whole trial.
         Some(Limit::Disk) => changes / pace.time.as_secs_f64(),
         _ => changes / seconds,
     };

@@ -153,7 +153,8 @@ impl Reader {
         Ok(self)
     }
 
-    /// Closes a fully read backlog of `committed` changes, and checks an external program's count.
+    /// Checks that an external program has counted exactly the `committed` changes of a fully read backlog,
+    /// plus those of earlier backlogs.
     pub(super) fn settle(&mut self, committed: u64) -> anyhow::Result<()> {
         if let Self::Program {
             changes, before, ..
