@@ -520,10 +520,10 @@ impl Collector {
             }
             Mapped::Withheld(name) => {
                 let (requests, after) = (&mut self.open.work.requests, message.ack.checkpoint.lsn);
-                let is_automatic = self.options.settings.resyncs_automatically;
-                let reason =
-                    "a deleted row lacks a column of the filter, because a migration followed";
-                let request = Request::new(Some(name), reason, after, is_automatic);
+                // An automatic resync would end the report, although Kafka keeps the row.
+                let reason = "a delete was not written, because the deleted row lacks a column of the filter; a resync \
+                              repairs every target except Kafka";
+                let request = Request::new(Some(name), reason, after, false);
                 if requests.last() != Some(&request) {
                     requests.push(request);
                 }

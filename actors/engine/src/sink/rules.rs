@@ -157,9 +157,12 @@ impl Rules {
         lists(former) && !lists(new)
     }
 
-    /// Returns whether a column of this name is masked or excluded in any table.
-    pub(super) fn hides_anywhere(&self, column: &str) -> bool {
-        self.hidden().any(|it| it.column == column)
+    /// Returns whether a rule masks or excludes the column `former` in tables where none does so for the column `new`.
+    pub(super) fn reveals_anywhere(&self, former: &str, new: &str) -> bool {
+        let of = |column| self.hidden().filter(move |it| it.column == column);
+        // Only a pattern that matches all tables matches the empty name.
+        let covers = |wider: &TablePattern, other| wider == other || wider.matches("", "");
+        of(former).any(|before| !of(new).any(|after| covers(&after.table, &before.table)))
     }
 
     /// Returns whether a filter has a text constant `former`, and no constant `new`.

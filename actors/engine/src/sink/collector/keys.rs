@@ -31,7 +31,7 @@ enum State {
 pub(super) enum KeyChange {
     /// The key has other columns, or they have other names or another order.
     Columns,
-    /// The key has the same columns, but some rows have other key values in the target.
+    /// Some rows may have other key values in the target, even if the key has the same columns.
     Values,
 }
 
@@ -82,11 +82,12 @@ impl KeyHistory {
             let is_missing = |name: &String| column(schema, name).is_none();
             next.has_lost_column = self.has_lost_column || self.columns.iter().any(is_missing);
             None
+        } else if is_statement && self.state == State::DroppedAndChanged {
+            Some(KeyChange::Values)
         } else if next.columns != self.columns || self.has_lost_column {
             Some(KeyChange::Columns)
         } else {
-            let returns_changed = is_statement && self.state == State::DroppedAndChanged;
-            (returns_changed || is_reformatted).then_some(KeyChange::Values)
+            is_reformatted.then_some(KeyChange::Values)
         };
         (next, change)
     }

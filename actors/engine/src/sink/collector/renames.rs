@@ -130,7 +130,7 @@ fn check_column(
         Err(SinkError::new(&RULE_MISMATCH, message))
     };
     // A statement that alters typed tables records their composite type instead of the tables.
-    if rules.hides_anywhere(from) && !rules.hides_anywhere(to) && alters_typed_tables(row)? {
+    if rules.reveals_anywhere(from, to) && alters_typed_tables(row)? {
         return escapes(&"a typed table", "masked or excluded");
     }
     for name in selected_tables(rules, row)? {

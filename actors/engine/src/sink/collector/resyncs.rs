@@ -61,6 +61,11 @@ pub(super) fn request_for(
     } else {
         return None;
     };
+    // Such a sink may empty the table and request a resync itself, which a hold would block.
+    if follows && !has_joined && difference == Difference::MaybeRekeyed && former.is_none() {
+        let is_approved = settings.resyncs_automatically && !settings.rules.is_exempt(&name);
+        return Some(Request::new(Some(name), reason, after, is_approved));
+    }
     // A table that the session has not seen may be a detached partition that awaits approval.
     let is_unseen = has_joined
         || difference == Difference::MaybeRekeyed

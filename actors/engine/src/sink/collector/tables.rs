@@ -81,7 +81,7 @@ pub(super) enum Difference {
     Relabelled,
     /// The key has other columns, or they have other names or another order.
     Rekeyed,
-    /// The key has the same columns, but some rows have other key values in the target.
+    /// Some rows may have other key values in the target, even if the key has the same columns.
     KeyValues,
     /// A statement has set the key, and the session has not seen the previous one.
     MaybeRekeyed,

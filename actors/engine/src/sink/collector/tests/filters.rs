@@ -65,7 +65,7 @@ fn an_old_row_with_only_an_unchanged_key_had_nulls() {
 }
 
 #[test]
-fn an_undecided_delete_without_a_key_is_replaced_by_a_resync() {
+fn an_undecided_delete_without_a_key_makes_the_table_stale() {
     let mut partial = schema("users", 1, &[("name", TEXT)]);
     (partial.partial, partial.columns[0].key_position) = (true, 0);
     let first = CaptureMessage {
@@ -75,6 +75,7 @@ fn an_undecided_delete_without_a_key_is_replaced_by_a_resync() {
     let work = Session::new(&[("filter", "users: bio = 'x'")]).work([first]);
     assert!(work[0].batch.events.is_empty());
     assert!(work[0].requests[0].reason.contains("lacks a column"));
+    assert!(!work[0].requests[0].is_approved);
 }
 
 #[test]

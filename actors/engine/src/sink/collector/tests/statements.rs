@@ -367,6 +367,18 @@ fn a_column_cannot_be_renamed_out_of_a_list_or_through_its_tables_type() {
         (("mask", "*.typed.a=null"), attribute, false, true),
         (("mask", "*.typed.a=null"), attribute, true, false),
         (
+            ("mask", "*.typed.a=null, *.other.b=null"),
+            attribute,
+            false,
+            true,
+        ),
+        (
+            ("mask", "*.typed.a=null, *.*.b=null"),
+            attribute,
+            false,
+            false,
+        ),
+        (
             ("mask", "*.typed.a=null, *.typed.b=null"),
             attribute,
             false,
@@ -396,4 +408,29 @@ fn a_detach_holds_the_named_parent_only_if_its_schemas_are_omitted() {
         let detach = with_effects("ALTER TABLE mid DETACH PARTITION leaf", &effects);
         assert_eq!(Session::new(&[]).requests([detach]).len(), count);
     }
+}
+
+#[test]
+fn an_unknown_key_does_not_block_the_resync_that_a_sink_requests_itself() {
+    for (follows_schemas, is_held) in [(true, false), (false, true)] {
+        let table = schema("t", 9, &[("id", INT8)]);
+        let add = recorded("ALTER TABLE t ADD PRIMARY KEY (id)", vec![table]);
+        let work =
+            Session::with(&[("mask", "*.users.name=null")], follows_schemas, None).work([add]);
+        let request = work.iter().flat_map(|it| &it.requests).next().unwrap();
+        assert_eq!((request.is_approved, request.is_held()), (false, is_held));
+    }
+}
+
+#[test]
+fn renaming_a_key_column_does_not_hide_rows_that_changed_without_the_key() {
+    let mut renamed = users();
+    renamed.columns[0].name = "user_id".to_owned();
+    let steps = [
+        statement(keyless(users())),
+        insert(1),
+        statement(keyless(renamed.clone())),
+        statement(renamed),
+    ];
+    assert_eq!(Session::with(&[], true, None).requests(steps), ["users"]);
 }
