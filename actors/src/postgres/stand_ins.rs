@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use pgcapture_engine::apply::{
     effects::{OwnedObject, Privilege},
+    schema::unquoted,
     stand_ins::{
         GROUP, NAME_PATTERN, REPLAY_ROLE, Roles, Securable, Setup, owner_changes,
         privilege_changes, stand_in,
@@ -243,19 +244,20 @@ async fn source_privileges(
     // A row without a privilege names the object's owner.
     let sql = format!(
         "WITH subjects AS MATERIALIZED (SELECT * FROM (\n{SECURABLES}\n) s \
-          WHERE (kind, {IDENTITY}) IN (SELECT * FROM unnest($1::text[], $2::text[]))), \
+          WHERE (kind, replace({IDENTITY}, '\"', '')) IN (SELECT * FROM unnest($1::text[], $2::text[]))), \
          holders AS (SELECT oid AS role_id FROM pg_roles WHERE rolname = ANY ($3::name[])) \
          SELECT * FROM ((\n{PRIVILEGES}\n) \
           UNION ALL SELECT pg_get_userbyid(owner_id), kind, name, NULL, {IDENTITY} FROM subjects) p WHERE identity IS NOT NULL"
     );
+    // Each major version quotes its own keywords.
     let keys = objects
         .iter()
-        .map(|it| (it.kind.as_str(), it.identity.as_str()));
+        .map(|it| (it.kind.as_str(), it.identity.replace('"', "")));
     let (kinds, identities): (Vec<_>, Vec<_>) = keys.unzip();
     let mut found = SourcePrivileges::default();
     for row in source.query(&sql, &[&kinds, &identities, &roles]).await? {
         let role: String = row.get("role")?;
-        let (kind, identity) = (row.get("kind")?, row.get("identity")?);
+        let (kind, identity): (String, String) = (row.get("kind")?, row.get("identity")?);
         match row.get("privilege")? {
             Some(privilege) => found.wanted.push(Privilege {
                 role: stand_in(&role),
@@ -264,7 +266,7 @@ async fn source_privileges(
                 identity,
                 privilege,
             }),
-            None => drop(found.owners.insert((kind, identity), role)),
+            None => drop(found.owners.insert((kind, unquoted(&identity)), role)),
         }
     }
     Ok(found)
@@ -286,7 +288,7 @@ pub(super) async fn align_privileges_sql(
     let SourcePrivileges { owners, wanted } =
         source_privileges(source, &objects, &roles.holders()).await?;
     let may_revoke = |object: &Securable, grantee: &str| {
-        let owner = owners.get(&(object.kind.clone(), object.identity.clone()));
+        let owner = owners.get(&(object.kind.clone(), unquoted(&object.identity)));
         roles.may_revoke(object, grantee, owner.map(String::as_str))
     };
     let mut statements = vec![prepare_sql(&Setup {

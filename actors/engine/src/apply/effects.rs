@@ -225,6 +225,11 @@ pub struct OwnedObject {
 }
 
 impl OwnedObject {
+    /// Identifies the object on every major version.
+    pub(super) fn key(&self) -> (&str, String) {
+        (&self.keyword, unquoted(&self.identity))
+    }
+
     /// Returns the statement that gives the object to `owner`.
     #[must_use]
     pub fn transfer_sql(&self) -> String {
@@ -358,14 +363,13 @@ impl Effects {
     /// `REVOKE`, that also transfers the role's column privileges and the grants that the role has made.
     #[must_use]
     pub fn reassigned(&self, on_replica: &[OwnedObject]) -> Vec<OwnedObject> {
-        let owners = self.owners.iter();
-        let owners: HashMap<_, _> = owners.map(|it| ((&it.keyword, &it.identity), it)).collect();
+        let owners: HashMap<_, _> = self.owners.iter().map(|it| (it.key(), it)).collect();
         let mut changes = Vec::new();
         for object in on_replica
             .iter()
             .filter(|it| self.former_owners.contains(&it.owner))
         {
-            let Some(on_source) = owners.get(&(&object.keyword, &object.identity)) else {
+            let Some(on_source) = owners.get(&object.key()) else {
                 continue;
             };
             let was_owner = |role: &&String| {

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use super::schema::unquoted;
+
 /// A materialized view's data file and whether it is populated. A non-concurrent refresh replaces the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ViewFile {
@@ -26,8 +28,15 @@ impl LateRefreshes {
     #[must_use]
     pub fn find(before: &ViewFiles, now: &ViewFiles, replica: &ViewFiles) -> Self {
         let mut late = Self::default();
+        let replica: ViewFiles = replica
+            .iter()
+            .map(|(name, it)| (unquoted(name), *it))
+            .collect();
         for (name, view) in now {
-            let Some(copy) = replica.get(name).filter(|_| before.get(name) != Some(view)) else {
+            let Some(copy) = replica
+                .get(&unquoted(name))
+                .filter(|_| before.get(name) != Some(view))
+            else {
                 continue;
             };
             let was_populated = before.get(name).map(|it| it.is_populated);
@@ -45,6 +54,25 @@ impl LateRefreshes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_that_only_one_version_quotes_is_matched() {
+        let views = |name: &str, file| {
+            ViewFiles::from([(
+                name.to_owned(),
+                ViewFile {
+                    file,
+                    is_populated: true,
+                },
+            )])
+        };
+        let late = LateRefreshes::find(
+            &views("s.json", 1),
+            &views("s.json", 2),
+            &views("s.\"json\"", 1),
+        );
+        assert_eq!(late.outdated, ["s.json"]);
+    }
 
     #[test]
     fn only_a_view_that_has_changed_on_the_source_is_reported() {

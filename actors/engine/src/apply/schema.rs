@@ -285,9 +285,10 @@ fn pieces(mut sql: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Removes the quotes from lowercase identifiers. Some type names are keywords in newer major
-/// versions, which print them without quotes.
-pub(super) fn unquoted(sql: &str) -> String {
+/// Removes the quotes from lowercase identifiers, so that texts from different major versions can be compared. Each
+/// version quotes its own keywords.
+#[must_use]
+pub fn unquoted(sql: &str) -> String {
     let is_plain = |name: &&str| {
         name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_')
             && name

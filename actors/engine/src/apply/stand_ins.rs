@@ -15,6 +15,7 @@ use super::{
     ddl::Context,
     effects::{Effects, Object, OwnedObject, Privilege},
     owner_clauses::{named_owners, replace_owners},
+    schema::unquoted,
 };
 use crate::{dump::TableName, tables::coverage::quote_ident};
 
@@ -152,12 +153,10 @@ pub fn owner_changes(
     on_source: &[OwnedObject],
     claimants: &[String],
 ) -> Vec<OwnedObject> {
-    let owners = on_source
-        .iter()
-        .map(|it| ((&it.keyword, &it.identity), &it.owner));
+    let owners = on_source.iter().map(|it| (it.key(), &it.owner));
     let owners: HashMap<_, _> = owners.collect();
     let changes = misplaced.iter().filter_map(|object| {
-        let owner = owners.get(&(&object.keyword, &object.identity))?;
+        let owner = owners.get(&object.key())?;
         (object.owner == REPLAY_ROLE || claimants.contains(owner)).then(|| OwnedObject {
             owner: stand_in(owner),
             ..object.clone()
@@ -257,13 +256,15 @@ pub fn privilege_changes(
 ) -> Vec<String> {
     let mut by_object: HashMap<_, BTreeSet<_>> = HashMap::new();
     for it in wanted {
-        let grants = by_object.entry((&it.kind, &it.identity)).or_default();
+        let grants = by_object
+            .entry((&it.kind, unquoted(&it.identity)))
+            .or_default();
         grants.insert((&it.role, &it.privilege));
     }
     let mut statements = Vec::new();
     for object in objects {
         let mut wanted = by_object
-            .remove(&(&object.kind, &object.identity))
+            .remove(&(&object.kind, unquoted(&object.identity)))
             .unwrap_or_default();
         wanted.retain(|(role, it)| **role != object.owner && object.privileges.contains(it));
         let held = BTreeSet::from_iter(object.grants.iter().map(|(role, it)| (role, it)));

@@ -165,7 +165,8 @@ impl Session {
     ) -> Result<Option<String>, PgError> {
         let mut sql = format!(
             "SELECT jsonb_agg(h)::text FROM ({FIRING}) h WHERE kind = 'TRIGGER' AND NOT EXISTS (\
-              SELECT FROM unnest($1) fact WHERE starts_with(fact, format('trigger %I in state', name)))"
+              SELECT FROM unnest($1) fact WHERE starts_with(fact, format('trigger %I in state', name)) \
+               OR starts_with(replace(fact, '\"', ''), format('trigger %s in state', name)))"
         );
         if has_table(&mut self.connection, "pgcapture.hooks").await? {
             sql.push_str(" AND (classid, root) NOT IN (SELECT classid, objid FROM pgcapture.hooks WHERE is_of_source)");

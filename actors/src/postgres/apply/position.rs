@@ -150,6 +150,12 @@ pub async fn reclaim_lock(
     lock(connection).await
 }
 
+/// Creates the schema. Default privileges must not let another role create a table there that the applier would trust.
+const SCHEMA: &str = "DO $schema$ DECLARE role_name text; BEGIN CREATE SCHEMA pgcapture; FOR role_name IN \
+     SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END FROM pg_namespace, aclexplode(nspacl) \
+     WHERE nspname = 'pgcapture' AND grantee <> nspowner AND privilege_type = 'CREATE' \
+     LOOP EXECUTE 'REVOKE CREATE ON SCHEMA pgcapture FROM ' || role_name; END LOOP; END $schema$";
+
 /// Creates the `pgcapture` schema and the position table if they are missing. The caller must hold
 /// the [`lock`].
 ///
@@ -162,7 +168,7 @@ pub async fn prepare(connection: &mut Connection) -> Result<(), PgError> {
                to_regclass('pgcapture.sources') IS NOT NULL AS has_table";
     let found = connection.query_one(sql, &[]).await?;
     if !found.get::<bool>("has_schema")? {
-        connection.batch_execute("CREATE SCHEMA pgcapture").await?;
+        connection.batch_execute(SCHEMA).await?;
     }
     if !found.get::<bool>("has_table")? {
         connection.batch_execute(TABLE).await?;

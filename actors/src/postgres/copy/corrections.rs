@@ -33,6 +33,10 @@ impl Plan {
 }
 
 async fn read(plan: &Plan, source: &mut Connection) -> Result<String, PgError> {
+    // The replica's version may have more keywords.
+    source
+        .batch_execute("SET LOCAL quote_all_identifiers = on")
+        .await?;
     let mut statements = Vec::new();
     for query in QUERIES {
         for row in source.query(query, &[]).await? {
@@ -56,5 +60,8 @@ async fn read(plan: &Plan, source: &mut Connection) -> Result<String, PgError> {
             statements.push(format!("\n; {}", row.get::<String>("correction")?));
         }
     }
+    source
+        .batch_execute("SET LOCAL quote_all_identifiers = off")
+        .await?;
     Ok(statements.concat())
 }

@@ -33,7 +33,7 @@ $function$;
 -- DETACH PARTITION ... CONCURRENTLY turns the bounds into a check. Replicas detach in a transaction, which does not.
 -- Returns the statement that adds the newest check of the partition where it is missing.
 CREATE OR REPLACE FUNCTION pgcapture.detach_correction(child oid)
-RETURNS text LANGUAGE sql STABLE SET DateStyle = 'ISO, MDY' SET extra_float_digits = 3 AS $function$
+RETURNS text LANGUAGE sql STABLE SET DateStyle = 'ISO, MDY' SET extra_float_digits = 3 SET quote_all_identifiers = on AS $function$
     SELECT format('DO %L', format(
         'BEGIN ALTER TABLE %s ADD CONSTRAINT %I %s; EXCEPTION WHEN duplicate_object THEN NULL; END',
         conrelid::regclass, conname, pg_get_constraintdef(oid)))
@@ -65,7 +65,7 @@ $function$;
 -- Before PostgreSQL 18, DROP NOT NULL also removes the children's own constraints, and from 18 on it does not. Returns the
 -- statement that gives a replica of the other kind the source's result, parents first. NULL for a table without children.
 CREATE OR REPLACE FUNCTION pgcapture.not_null_correction()
-RETURNS text LANGUAGE plpgsql AS $function$
+RETURNS text LANGUAGE plpgsql SET quote_all_identifiers = on AS $function$
 DECLARE
     is_18 constant boolean := current_setting('server_version_num')::int >= 180000;
 BEGIN

@@ -44,7 +44,7 @@ $function$;
 
 -- Describes the table that CREATE TABLE AS has made. Replicas create it from this and never run the query.
 CREATE OR REPLACE FUNCTION pgcapture.report_made(id oid)
-RETURNS void LANGUAGE plpgsql AS $function$
+RETURNS void LANGUAGE plpgsql SET quote_all_identifiers = on AS $function$
 DECLARE
     author constant text := current_setting('pgcapture.caller_role');
     made constant jsonb := (

@@ -318,7 +318,8 @@ impl Database {
         // CASE keeps `pg_relation_size` from locking other tables.
         let sql = format!(
             "SELECT {NAME} FROM {RELATIONS} \
-             WHERE CASE WHEN {NAME} = ANY ($1) THEN pg_relation_size(c.oid) > 0 END ORDER BY 1"
+             WHERE CASE WHEN parse_ident({NAME}) IN (SELECT parse_ident(unnest($1::text[]))) \
+             THEN pg_relation_size(c.oid) > 0 END ORDER BY 1"
         );
         self.column(&sql, &[&tables]).await
     }

@@ -130,7 +130,8 @@ async fn a_replica_needs_no_temp_for_authors_and_ignores_default_privileges() ->
     };
     let (mut harness, new) = servers(old, Server::setup().newer()).await?;
     harness.server.sql(ROLES).await?;
-    let hardening = "REVOKE TEMP ON DATABASE postgres FROM PUBLIC; ALTER DEFAULT PRIVILEGES FOR ROLE keeper GRANT ALL ON TABLES TO other";
+    let hardening = "REVOKE TEMP ON DATABASE postgres FROM PUBLIC; ALTER DEFAULT PRIVILEGES FOR ROLE keeper GRANT ALL ON TABLES TO other; \
+         ALTER DEFAULT PRIVILEGES FOR ROLE keeper GRANT ALL ON SCHEMAS TO other";
     new.sql(&format!("{ROLES}; {hardening}")).await?;
     harness.captures(SCHEMA, "--tables '*.*'").await?;
     harness.node.set("NEW", &url_as("keeper", &new));
@@ -143,5 +144,7 @@ async fn a_replica_needs_no_temp_for_authors_and_ignores_default_privileges() ->
     let rights = "SELECT concat(has_database_privilege('own', 'postgres', 'TEMP'), bool_or(has_table_privilege('other', oid, 'INSERT'))) \
          FROM pg_class WHERE relnamespace = 'pgcapture'::regnamespace AND relkind = 'r'";
     assert_eq!(new.value(rights).await?, "ff");
+    let may_create = "SELECT has_schema_privilege('other', 'pgcapture', 'CREATE')::text";
+    assert_eq!(new.value(may_create).await?, "false");
     Ok(())
 }

@@ -201,7 +201,32 @@ async fn a_trigger_stays_muted_if_its_table_is_renamed_right_after_a_cutover() -
     Ok(())
 }
 
-/// `json` and `system_user` are keywords from PostgreSQL 16 on.
+#[tokio::test(flavor = "multi_thread")]
+async fn names_that_are_keywords_only_on_the_newer_server_are_replicated() -> Result<()> {
+    let roles = "CREATE ROLE a; CREATE ROLE b";
+    let schema = "CREATE TABLE \"json\" (id int PRIMARY KEY, \"system_user\" text DEFAULT 'x'); \
+         CREATE TABLE child (PRIMARY KEY (id)) INHERITS (\"json\"); ALTER TABLE ONLY child ALTER \"system_user\" DROP DEFAULT; \
+         CREATE TABLE \"json_table\" (id int PRIMARY KEY); ALTER TABLE \"json_table\" OWNER TO a";
+    let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
+    harness.server.sql(roles).await?;
+    new.sql(roles).await?;
+    harness.captures(schema, "").await?;
+    harness.node.run("upgrade start shop --to $NEW").await?;
+    for statement in [
+        "REASSIGN OWNED BY a TO b",
+        "CREATE TABLE made AS SELECT 1 AS \"system_user\"",
+        "ALTER TABLE made ADD PRIMARY KEY (\"system_user\")",
+    ] {
+        harness.server.sql(statement).await?;
+    }
+    let owner = "SELECT tableowner FROM pg_tables WHERE tablename = 'json_table'";
+    new.until(owner, "b").await?;
+    let created = "SELECT count(*) FROM pg_indexes WHERE tablename = 'made'";
+    new.until(created, "1").await?;
+    new.until("SELECT count(*) FROM made", "1").await
+}
+
+/// `system_user` is a keyword from PostgreSQL 16 on, and `json` from 17 on.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_handles_new_keywords_event_triggers_and_an_emptied_view() -> Result<()> {
     let schema = "CREATE ROLE \"system_user\"; CREATE TABLE \"json\" (id int PRIMARY KEY, version int); \

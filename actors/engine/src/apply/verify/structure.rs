@@ -63,9 +63,10 @@ impl SchemaDifference {
         populated_on_source: &[String],
         unpopulated_on_replica: &[String],
     ) -> Vec<Self> {
+        let populated = Vec::from_iter(populated_on_source.iter().map(|it| schema::unquoted(it)));
         let views = unpopulated_on_replica
             .iter()
-            .filter(|it| populated_on_source.contains(it));
+            .filter(|it| populated.contains(&schema::unquoted(it)));
         let differences = views.map(|view| Self {
             is_allowed: true,
             kind: Difference::Changed,
