@@ -55,7 +55,7 @@ const STALLED: Duration = Duration::from_millis(1_500);
 /// writer tries.
 const LIMIT_BYTES: Range<u32> = 700..4_000;
 
-/// How long such a limit applies.
+/// How long the `RefuseEntries` fault keeps the message size limit in place.
 const LIMITED_MS: Range<u64> = 1_000..4_000;
 
 /// Options of the `pulsar` scenario.

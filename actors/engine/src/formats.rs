@@ -102,7 +102,8 @@ mod tests {
         lsn::{Lsn, PgTime},
     };
 
-    /// One fixture per format version: a segment header, its mark, and a block with entries.
+    /// One fixture per segment format version. Each holds a segment header, a durable mark (the offset up to which
+    /// the data is durable) and a block with entries.
     const SEGMENTS: [&str; SEGMENT as usize] = [
         include_str!("../fixtures/segment-1.txt"),
         include_str!("../fixtures/segment-2.txt"),

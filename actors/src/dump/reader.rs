@@ -54,7 +54,7 @@ pub trait RowReader: Debug + Send + Sync {
     ///
     /// # Errors
     ///
-    /// [`DumpError`], whose `remedy` is the retry policy for the range.
+    /// [`DumpError`], whose `retry_policy` applies to the range.
     async fn open(&self, target: &ReadTarget, order: &RangeSpec) -> Result<OpenedRows, DumpError>;
 
     /// Probes the health of a dump source.

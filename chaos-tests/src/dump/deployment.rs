@@ -23,8 +23,8 @@ use crate::{
 /// the ranges smaller.
 const MANY_ROWS: u64 = 2_000_000;
 
-/// Table rows per KiB/s of that dump rate. A range holds two seconds' worth of data, which gives
-/// about ten ranges.
+/// A table with fewer than `MANY_ROWS` rows is dumped at 1 KiB/s for every this many rows. A range holds the data
+/// of two seconds at that rate, so the dump has about ten ranges.
 const RATE_ROWS_PER_KIB: u64 = 64;
 
 /// How long after its start a node is killed again.

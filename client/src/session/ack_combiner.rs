@@ -2,8 +2,11 @@
 //!
 //! An out-of-order acknowledgement is sent individually. It is also covered by a cumulative one once all
 //! earlier deliveries are acknowledged. A slow change therefore causes individual acknowledgements only
-//! while it is outstanding. For dumped rows, the gateway only counts individual acknowledgements; the later
-//! cumulative one identifies the row by its index, if it has one.
+//! while it is outstanding.
+//!
+//! An individual acknowledgement of a dumped row only increments a count in the gateway. A later cumulative
+//! acknowledgement identifies the row by the row index in its checkpoint. A dumped row whose checkpoint has no
+//! index is always acknowledged individually.
 //!
 //! Invariant: a cumulative acknowledgement is sent for a change only if that change and all earlier
 //! deliveries were acknowledged.

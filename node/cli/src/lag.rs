@@ -17,7 +17,7 @@ use crate::{
 /// Arguments of `lag`.
 #[derive(Args, Debug)]
 pub struct LagArgs {
-    /// Name of a consumer, sink or logical replica (default: list all, the latest first). If several
+    /// Name of a consumer, sink or logical replica (default: list all, the worst first). If several
     /// have that name, write STREAM/NAME, sink:NAME or replica:NAME.
     name: Option<String>,
     #[command(flatten)]

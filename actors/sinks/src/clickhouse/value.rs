@@ -39,11 +39,12 @@ impl Years {
 }
 
 /// Describes a value that its column's type cannot hold.
-pub(super) type Unfit = &'static str;
+pub(super) type ConversionError = &'static str;
 
-const MALFORMED: Unfit = "a value that is not valid for its type";
-const TOO_MANY_DIGITS: Unfit = "a number with too many digits";
-const IRREGULAR_ARRAY: Unfit = "an array with several dimensions or a lower bound other than 1";
+const MALFORMED: ConversionError = "a value that is not valid for its type";
+const TOO_MANY_DIGITS: ConversionError = "a number with too many digits";
+const IRREGULAR_ARRAY: ConversionError =
+    "an array with several dimensions or a lower bound other than 1";
 
 pub(super) struct ValueEncoder {
     years: Years,
@@ -70,7 +71,7 @@ impl ValueEncoder {
         target: Type,
         cell: Cell<'_>,
         out: &mut Vec<u8>,
-    ) -> Result<(), Unfit> {
+    ) -> Result<(), ConversionError> {
         match cell {
             Cell::Absent | Cell::Null => Err(MALFORMED),
             Cell::Binary(bytes) if target.is_array => self.array(types, target.scalar, bytes, out),
@@ -87,7 +88,7 @@ impl ValueEncoder {
         scalar: Scalar,
         bytes: &[u8],
         out: &mut Vec<u8>,
-    ) -> Result<(), Unfit> {
+    ) -> Result<(), ConversionError> {
         match scalar {
             Scalar::Bool => out.push(u8::from(fixed(bytes)? != [0])),
             Scalar::Int16 => {
@@ -131,7 +132,7 @@ impl ValueEncoder {
         Ok(())
     }
 
-    fn check_date(&self, days: i64) -> Result<(), Unfit> {
+    fn check_date(&self, days: i64) -> Result<(), ConversionError> {
         match self.years.days().contains(&days) {
             true => Ok(()),
             false => Err(self.years.describe()),
@@ -144,7 +145,7 @@ impl ValueEncoder {
         scalar: Scalar,
         bytes: &[u8],
         out: &mut Vec<u8>,
-    ) -> Result<(), Unfit> {
+    ) -> Result<(), ConversionError> {
         let array = RawArray::split(bytes).ok_or(MALFORMED)?;
         if !array.is_list() {
             return Err(IRREGULAR_ARRAY);
@@ -168,7 +169,7 @@ impl ValueEncoder {
         target: Type,
         bytes: &[u8],
         out: &mut Vec<u8>,
-    ) -> Result<(), Unfit> {
+    ) -> Result<(), ConversionError> {
         let is_string = matches!(target.scalar, Scalar::Text | Scalar::Label);
         if is_string && !target.is_array {
             put_string(bytes, out);
@@ -204,12 +205,12 @@ impl ValueEncoder {
 }
 
 #[inline]
-fn fixed<const N: usize>(bytes: &[u8]) -> Result<[u8; N], Unfit> {
+fn fixed<const N: usize>(bytes: &[u8]) -> Result<[u8; N], ConversionError> {
     bytes.try_into().map_err(|_| MALFORMED)
 }
 
 /// Converts a `numeric` to `value * 10^scale` in two's complement, least significant limb first.
-fn decimal(bytes: &[u8], precision: u32, scale: u32) -> Result<[u64; 4], Unfit> {
+fn decimal(bytes: &[u8], precision: u32, scale: u32) -> Result<[u64; 4], ConversionError> {
     let number = Numeric::parse(bytes).map_err(|_| MALFORMED)?;
     if !number.is_finite() {
         return Err("NaN or an infinite number");
@@ -223,7 +224,7 @@ mod tests {
 
     use super::*;
 
-    fn scaled(text: &str, precision: u32, scale: u32) -> Result<i128, Unfit> {
+    fn scaled(text: &str, precision: u32, scale: u32) -> Result<i128, ConversionError> {
         let mut bytes = Vec::new();
         from_text::put(1700, text, &mut bytes).unwrap();
         let [low, high, ..] = decimal(&bytes, precision, scale)?;

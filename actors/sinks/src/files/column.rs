@@ -30,12 +30,13 @@ const NULL_ELEMENT: i16 = 2;
 const ELEMENT: i16 = 3;
 
 /// Describes a value that its field cannot hold, without quoting it.
-pub(super) type Unfit = &'static str;
+pub(super) type ConversionError = &'static str;
 
-const MALFORMED: Unfit = "a value that cannot be read as the column's type";
-const OUT_OF_RANGE: Unfit = "an infinite or out-of-range date or time";
-const NOT_DECIMAL: Unfit = "NaN, an infinity or a number with too many digits";
-const NOT_A_LIST: Unfit = "an array that is multidimensional or does not start at index 1";
+const MALFORMED: ConversionError = "a value that cannot be read as the column's type";
+const OUT_OF_RANGE: ConversionError = "an infinite or out-of-range date or time";
+const NOT_DECIMAL: ConversionError = "NaN, an infinity or a number with too many digits";
+const NOT_A_LIST: ConversionError =
+    "an array that is multidimensional or does not start at index 1";
 
 /// The values of one column that are not yet encoded. Only the vector for the field's physical type
 /// is used.
@@ -153,7 +154,7 @@ impl ColumnData {
         types: &Types,
         column: &Column,
         cell: Cell<'_>,
-    ) -> Result<(), Unfit> {
+    ) -> Result<(), ConversionError> {
         match cell {
             Cell::Absent | Cell::Null => {
                 self.push_null();
@@ -181,7 +182,12 @@ impl ColumnData {
         }
     }
 
-    fn push_text(&mut self, base_oid: u32, text: &str, binary: &mut Vec<u8>) -> Result<(), Unfit> {
+    fn push_text(
+        &mut self,
+        base_oid: u32,
+        text: &str,
+        binary: &mut Vec<u8>,
+    ) -> Result<(), ConversionError> {
         let is_text = matches!(self.field.scalar, Scalar::String | Scalar::Json);
         let oid = if is_text { TEXT_OID } else { base_oid };
         let convert = |text: &str, out: &mut Vec<u8>| {
@@ -205,7 +211,7 @@ impl ColumnData {
         self.push_list(types, oid, binary)
     }
 
-    fn push_list(&mut self, types: &Types, oid: u32, bytes: &[u8]) -> Result<(), Unfit> {
+    fn push_list(&mut self, types: &Types, oid: u32, bytes: &[u8]) -> Result<(), ConversionError> {
         let array = RawArray::split(bytes).ok_or(MALFORMED)?;
         if !array.is_list() {
             return Err(NOT_A_LIST);
@@ -228,7 +234,7 @@ impl ColumnData {
     }
 
     /// Adds a value in binary format, without its levels.
-    fn put(&mut self, types: &Types, oid: u32, bytes: &[u8]) -> Result<(), Unfit> {
+    fn put(&mut self, types: &Types, oid: u32, bytes: &[u8]) -> Result<(), ConversionError> {
         match (self.field.scalar, Value::decode(types, oid, bytes)) {
             (Scalar::Boolean, Value::Bool(value)) => self.booleans.push(value),
             (Scalar::Int16, Value::Int2(value)) => self.int32s.push(value.into()),

@@ -16,8 +16,8 @@ use super::{
 };
 use crate::log::Tail;
 
-/// If the last entry is a marker, look back this many entries before falling back to reading the
-/// whole topic.
+/// How many entries to search backwards for a deliverable entry if the topic ends with a Pulsar marker, which brokers
+/// store but never deliver. If this search finds none, the whole topic is read.
 const LOOK_BACK_ENTRIES: u64 = 256;
 
 /// The end of a change log in a topic.

@@ -174,9 +174,9 @@ impl View for EventView {
     const COLUMNS: &'static [Column] = &[
         ("TIME", false),
         ("KIND", false),
-        ("WHAT", false),
+        ("EVENT", false),
         ("TOOK", false),
-        ("TOLD BY", true),
+        ("REPORTED BY", true),
         ("SUBJECT", true),
     ];
 

@@ -267,7 +267,7 @@ mod tests {
             let warnings = texts.iter().map(|text| Diagnostic {
                 code: "PGC-S80",
                 text: (*text).to_owned(),
-                next: "mend it".to_owned(),
+                next: "fix it".to_owned(),
             });
             BTreeMap::from([("shop".to_owned(), warnings.collect())])
         };
@@ -278,8 +278,8 @@ mod tests {
         assert_eq!(
             reported,
             [
-                "shop: PGC-S80 a; next: mend it",
-                "shop: PGC-S80 a, b; next: mend it",
+                "shop: PGC-S80 a; next: fix it",
+                "shop: PGC-S80 a, b; next: fix it",
                 "shop: PGC-S80 is resolved"
             ]
         );

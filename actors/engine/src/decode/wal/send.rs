@@ -72,7 +72,8 @@ enum Missing {
 /// Builds and caches the `Sender` of each type.
 pub(super) struct Senders<'a> {
     facts: &'a CatalogRows,
-    /// Each type's sender, with the transactions that wrote the type or any of its component types.
+    /// Maps a type OID to its binary encoder (`Sender`) and to the IDs of the transactions that wrote the catalog
+    /// rows of the type or of its component types.
     cache: BTreeMap<u32, (Sender, Vec<u32>)>,
     /// Decides whether an enum label may be used, given the transactions that wrote its catalog row. A value with a
     /// rejected label cannot be converted.
