@@ -33,7 +33,8 @@ $function$;
 -- DETACH PARTITION ... CONCURRENTLY turns the bounds into a check. Replicas detach in a transaction, which does not.
 -- Returns the statement that adds the newest check of the partition where it is missing.
 CREATE OR REPLACE FUNCTION pgcapture.detach_correction(child oid)
-RETURNS text LANGUAGE sql STABLE SET DateStyle = 'ISO, MDY' SET extra_float_digits = 3 SET quote_all_identifiers = on AS $function$
+RETURNS text LANGUAGE sql STABLE
+SET DateStyle = 'ISO, MDY' SET extra_float_digits = 3 SET quote_all_identifiers = on AS $function$
     SELECT format('DO %L', format(
         'BEGIN ALTER TABLE %s ADD CONSTRAINT %I %s; EXCEPTION WHEN duplicate_object THEN NULL; END',
         conrelid::regclass, conname, pg_get_constraintdef(oid)))
