@@ -28,6 +28,9 @@ HUNG_SECONDS = 1500
 SLOWEST_LISTED = 25
 MEMORY_DIRECTORY = "/dev/shm"
 MEMORY_FREE_BYTES_MIN = 8 << 30
+# PostgreSQL's many short processes spend much of their time in page faults. With these settings, glibc's allocator
+# uses huge pages and keeps freed memory.
+POSTGRES_TUNABLES = "glibc.malloc.hugetlb=1:glibc.malloc.trim_threshold=67108864:glibc.malloc.mmap_threshold=16777216"
 # Tests with this suffix also run on the other major versions of PostgreSQL.
 EACH_MAJOR = "_on_each_major"
 
@@ -296,6 +299,7 @@ def main() -> None:
     # Each test copies and deletes a data directory with a thousand files, which costs less in memory.
     if os.access(MEMORY_DIRECTORY, os.W_OK) and shutil.disk_usage(MEMORY_DIRECTORY).free >= MEMORY_FREE_BYTES_MIN:
         os.environ.setdefault("PGCAPTURE_TEST_POSTGRES_DIR", MEMORY_DIRECTORY)
+    os.environ.setdefault("PGCAPTURE_TEST_POSTGRES_TUNABLES", POSTGRES_TUNABLES)
     groups = plan(options)
     if not groups:
         sys.exit("error: no test matches")

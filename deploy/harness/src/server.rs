@@ -54,6 +54,9 @@ const NAME: &str = "postgres";
 /// Environment variable with a directory for the servers' files, to use instead of the system's temporary directory.
 pub(crate) const PARENT_DIRECTORY: &str = "PGCAPTURE_TEST_POSTGRES_DIR";
 
+/// Environment variable with a value of `GLIBC_TUNABLES` that applies to the servers, but not to the nodes under test.
+const TUNABLES: &str = "PGCAPTURE_TEST_POSTGRES_TUNABLES";
+
 /// Default settings: listen on loopback, allow logical decoding and skip fsync. Written data
 /// survives a killed process, and does not need to survive a machine crash.
 const SETTINGS: [(&str, &str); 6] = [
@@ -470,6 +473,7 @@ impl Server {
         let mut command = self.programs.command("postgres", folder);
         command.arg("-D").arg(self.data()).arg("-k").arg(folder);
         command.arg("-p").arg(self.port().to_string());
+        command.envs(std::env::var_os(TUNABLES).map(|value| ("GLIBC_TUNABLES", value)));
         Process::spawn(NAME, &self.folder, &mut command, Signal::QUIT)
     }
 }
