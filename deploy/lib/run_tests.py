@@ -50,6 +50,8 @@ class Group:
     tests: list[str]
     # The label and the binary directory of another PostgreSQL version, if the group runs on one.
     postgres: tuple[str, str] | None = None
+    # Whether the group counts towards --jobs.
+    is_counted: bool = True
 
 
 @dataclass
@@ -98,7 +100,7 @@ def divide(suites: list[Group], rules: Path) -> list[Group]:
         if not line.strip() or line.startswith("#"):
             continue
         name, processes, *prefixes = line.split()
-        count = int(processes)
+        count, is_counted = int(processes.removeprefix("+")), not processes.startswith("+")
         if count < 1:
             sys.exit(f"error: {rules}: the number of processes must be at least 1: {line}")
         for rest in (rest for rest in remaining if rest.name == name):
@@ -106,7 +108,7 @@ def divide(suites: list[Group], rules: Path) -> list[Group]:
             rest.tests = [test for test in rest.tests if test not in taken]
             for index in range(count):
                 number = sum(group.suite is rest.suite for group in groups) + 1
-                groups.append(Group(f"{name}/{number}", rest.suite, taken[index::count]))
+                groups.append(Group(f"{name}/{number}", rest.suite, taken[index::count], is_counted=is_counted))
     return groups + remaining
 
 
@@ -242,7 +244,7 @@ def run(groups: list[Group], jobs: int, log: Path) -> list[str]:
         os.environ["PGCAPTURE_TEST_TEMPLATES"] = templates
         try:
             while waiting or running:
-                while waiting and len(running) < jobs:
+                while waiting and sum(process.group.is_counted for process in running) < jobs:
                     index, group = waiting.pop(0)
                     running.append(Process(group, Path(directory, str(index))))
                 time.sleep(POLL_SECONDS)
