@@ -216,7 +216,7 @@ pub enum Command {
     /// source, and before protocol version 2. Idempotent.
     SetReplicaRate {
         name: String,
-        /// Row bytes per second. `None` removes the limit.
+        /// Maximum bytes of row data per second, shared by all dumps from this dump source. `None` removes the limit.
         rate: Option<u64>,
     },
     /// Records the server history that a source is read from. Rejected for a stale epoch, and

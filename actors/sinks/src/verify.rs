@@ -19,7 +19,7 @@ pub trait Inspector: Send + Sync {
     /// Returns the snapshot of a table that has a key, or how the target's definition differs.
     fn table(&self, table: &Arc<Table>) -> Result<Box<dyn FrozenTable>, String>;
 
-    /// Removes the snapshots.
+    /// Drops the table snapshots that [`Self::freeze`] created in the target.
     async fn release(&mut self) -> Result<(), SinkError>;
 }
 

@@ -212,7 +212,8 @@ impl Writer<'_> {
         at: Checkpoint,
         stale: &StaleTable,
     ) -> Result<(), Abort> {
-        // Any role could name a publication that does not exist, so only the current one counts.
+        // Any role can send this message with a made-up publication name, so ignore a message that names a publication
+        // other than the source's current one. An empty name applies to every publication.
         let mut upstream = self.options.upstream.iter();
         if !stale.publication.is_empty() && upstream.any(|it| it.publication() != stale.publication)
         {
