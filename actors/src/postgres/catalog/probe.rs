@@ -66,7 +66,7 @@ pub async fn probe_source(
          FROM pg_publication p WHERE pubname IN ({})",
         Vec::from_iter(names.map(quote_literal)).join(", ")
     );
-    // Query the slot's readers before its state: if nobody reads the slot, the state can no longer change.
+    // Query the processes that use the slot before its state. If there are none, the state can no longer change.
     let queries = [
         server,
         publications,
