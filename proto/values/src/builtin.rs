@@ -10,6 +10,7 @@ use std::{
 
 use crate::{
     buffer::{append, hex, since},
+    oid,
     reader::Reader,
     times::clock,
 };
@@ -18,41 +19,41 @@ use crate::{
 pub(crate) fn write(oid: u32, value: &[u8], out: &mut String) -> Option<()> {
     let bytes = &mut Reader(value);
     match oid {
-        27 => append!(out, "({},{})", bytes.u32()?, bytes.u16()?),
-        28 | 29 => append!(out, "{}", bytes.u32()?),
-        5069 => append!(out, "{}", bytes.i64()?.cast_unsigned()),
-        3220 => append!(out, "{:X}/{:X}", bytes.u32()?, bytes.u32()?),
-        600 => geometry("(#,#)", bytes, out)?,
-        601 => geometry("[(#,#),(#,#)]", bytes, out)?,
-        603 => geometry("(#,#),(#,#)", bytes, out)?,
-        628 => geometry("{#,#,#}", bytes, out)?,
-        718 => geometry("<(#,#),#>", bytes, out)?,
-        602 => match bytes.take(1)? {
+        oid::TID => append!(out, "({},{})", bytes.u32()?, bytes.u16()?),
+        oid::XID | oid::CID => append!(out, "{}", bytes.u32()?),
+        oid::XID8 => append!(out, "{}", bytes.i64()?.cast_unsigned()),
+        oid::PG_LSN => append!(out, "{:X}/{:X}", bytes.u32()?, bytes.u32()?),
+        oid::POINT => geometry("(#,#)", bytes, out)?,
+        oid::LSEG => geometry("[(#,#),(#,#)]", bytes, out)?,
+        oid::BOX => geometry("(#,#),(#,#)", bytes, out)?,
+        oid::LINE => geometry("{#,#,#}", bytes, out)?,
+        oid::CIRCLE => geometry("<(#,#),#>", bytes, out)?,
+        oid::PATH => match bytes.take(1)? {
             [0] => points(['[', ']'], bytes, out)?,
             _ => points(['(', ')'], bytes, out)?,
         },
-        604 => points(['(', ')'], bytes, out)?,
-        790 => money(bytes.i64()?, out),
-        829 | 774 => {
+        oid::POLYGON => points(['(', ')'], bytes, out)?,
+        oid::MONEY => money(bytes.i64()?, out),
+        oid::MACADDR | oid::MACADDR8 => {
             for (at, byte) in bytes.take(value.len())?.iter().enumerate() {
                 append!(out, "{}{byte:02x}", if at == 0 { "" } else { ":" });
             }
         }
-        650 | 869 => network(bytes, out)?,
-        1186 => interval(bytes.i64()?, bytes.i32()?, bytes.i32()?, out),
-        1266 => {
+        oid::CIDR | oid::INET => network(bytes, out)?,
+        oid::INTERVAL => interval(bytes.i64()?, bytes.i32()?, bytes.i32()?, out),
+        oid::TIMETZ => {
             clock(bytes.i64()?, out);
             zone(bytes.i32()?, out);
         }
-        1560 | 1562 => bits(bytes, out)?,
-        2970 | 5038 => snapshot(bytes, out)?,
-        3614 => tsvector(bytes, out)?,
-        3615 => {
+        oid::BIT | oid::VARBIT => bits(bytes, out)?,
+        oid::TXID_SNAPSHOT | oid::PG_SNAPSHOT => snapshot(bytes, out)?,
+        oid::TSVECTOR => tsvector(bytes, out)?,
+        oid::TSQUERY => {
             if bytes.u32()? != 0 {
                 tsquery(bytes, 0, out)?;
             }
         }
-        4072 => {
+        oid::JSONPATH => {
             let text = bytes.take(value.len())?.strip_prefix(&[1])?;
             out.push_str(str::from_utf8(text).ok()?);
         }

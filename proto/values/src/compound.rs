@@ -1,6 +1,7 @@
 //! The binary formats of composites, ranges and multiranges.
 
 use crate::{
+    oid,
     reader::Reader,
     types::{Types, range_subtype},
 };
@@ -24,7 +25,12 @@ impl Compound {
     pub(crate) fn of(types: &Types, oid: u32) -> Option<Self> {
         if let Some(subtype) = range_subtype(oid) {
             return Some(match oid {
-                4451 | 4532..=4536 => Self::Multirange(subtype),
+                oid::INT4MULTIRANGE
+                | oid::NUMMULTIRANGE
+                | oid::TSMULTIRANGE
+                | oid::TSTZMULTIRANGE
+                | oid::DATEMULTIRANGE
+                | oid::INT8MULTIRANGE => Self::Multirange(subtype),
                 _ => Self::Range(subtype),
             });
         }

@@ -16,30 +16,31 @@ pub use self::nested::{NestedError, array, range};
 use crate::{
     calendar::{DAY_MICROS, days_from_date},
     numeric::{INFINITY, MINUS_INFINITY, NAN, NEGATIVE},
+    oid,
 };
 
 /// Appends the binary format of a value of a supported built-in type. Returns `None` for any other
 /// type or for invalid text, in which case `out` must be discarded.
 pub fn put(type_oid: u32, text: &str, out: &mut Vec<u8>) -> Option<()> {
     match type_oid {
-        16 => out.push(match text {
+        oid::BOOL => out.push(match text {
             "t" => 1,
             "f" => 0,
             _ => return None,
         }),
-        17 => bytes(text.strip_prefix("\\x")?.bytes(), out)?,
-        20 => out.extend(parsed::<i64>(text)?.to_be_bytes()),
-        21 => out.extend(parsed::<i16>(text)?.to_be_bytes()),
-        23 => out.extend(parsed::<i32>(text)?.to_be_bytes()),
-        26 => out.extend(parsed::<u32>(text)?.to_be_bytes()),
-        700 => out.extend(parsed::<f32>(text)?.to_be_bytes()),
-        701 => out.extend(parsed::<f64>(text)?.to_be_bytes()),
-        790 => out.extend(money(text)?.to_be_bytes()),
-        1082 => out.extend(date(text)?.to_be_bytes()),
-        1083 => out.extend(time(text)?.to_be_bytes()),
-        1114 | 1184 => out.extend(timestamp(text)?.to_be_bytes()),
-        1700 => numeric(text, out)?,
-        2950 => bytes(text.bytes().filter(|byte| *byte != b'-'), out)?,
+        oid::BYTEA => bytes(text.strip_prefix("\\x")?.bytes(), out)?,
+        oid::INT8 => out.extend(parsed::<i64>(text)?.to_be_bytes()),
+        oid::INT2 => out.extend(parsed::<i16>(text)?.to_be_bytes()),
+        oid::INT4 => out.extend(parsed::<i32>(text)?.to_be_bytes()),
+        oid::OID => out.extend(parsed::<u32>(text)?.to_be_bytes()),
+        oid::FLOAT4 => out.extend(parsed::<f32>(text)?.to_be_bytes()),
+        oid::FLOAT8 => out.extend(parsed::<f64>(text)?.to_be_bytes()),
+        oid::MONEY => out.extend(money(text)?.to_be_bytes()),
+        oid::DATE => out.extend(date(text)?.to_be_bytes()),
+        oid::TIME => out.extend(time(text)?.to_be_bytes()),
+        oid::TIMESTAMP | oid::TIMESTAMPTZ => out.extend(timestamp(text)?.to_be_bytes()),
+        oid::NUMERIC => numeric(text, out)?,
+        oid::UUID => bytes(text.bytes().filter(|byte| *byte != b'-'), out)?,
         _ => return None,
     }
     Some(())

@@ -9,7 +9,7 @@
 use crate::{
     array::{Array, Item},
     compound::{self, Compound, Range},
-    text,
+    oid, text,
     types::Types,
     value::Value,
 };
@@ -32,23 +32,26 @@ const BOUNDS_BYTES_MAX: usize = 6 * "[-2147483648:-2147483648]".len() + 1;
 pub const fn is_ordinary(oid: u32) -> bool {
     matches!(
         oid,
-        16 | 17 | 19
-            ..=21
-                | 23
-                | 25
-                | 26
-                | 114
-                | 142
-                | 700
-                | 701
-                | 1042
-                | 1043
-                | 1082
-                | 1083
-                | 1114
-                | 1184
-                | 2950
-                | 3802
+        oid::BOOL
+            | oid::BYTEA
+            | oid::NAME
+            | oid::INT8
+            | oid::INT2
+            | oid::INT4
+            | oid::TEXT
+            | oid::OID
+            | oid::JSON
+            | oid::XML
+            | oid::FLOAT4
+            | oid::FLOAT8
+            | oid::BPCHAR
+            | oid::VARCHAR
+            | oid::DATE
+            | oid::TIME
+            | oid::TIMESTAMP
+            | oid::TIMESTAMPTZ
+            | oid::UUID
+            | oid::JSONB
     )
 }
 
@@ -220,12 +223,12 @@ impl<'t> Measure<'t> {
         let (length, layout) = (bytes.len(), self.types.layout(oid));
         let escapes = || 2 * count_escapes(bytes) + 1;
         match oid {
-            // `bit` and `bit varying`.
-            1560 | 1562 => Size::new(8 * length, 1),
+            oid::BIT | oid::VARBIT => Size::new(8 * length, 1),
             // A point of a `path` or `polygon` has 16 bytes, and its text at most 52.
-            602 | 604 => Size::new(length / 4 * 13 + 13, 1),
-            // The snapshots, `tsvector` and `tsquery`.
-            2970 | 5038 | 3614 | 3615 => Size::new(4 * length, escapes()),
+            oid::PATH | oid::POLYGON => Size::new(length / 4 * 13 + 13, 1),
+            oid::TXID_SNAPSHOT | oid::PG_SNAPSHOT | oid::TSVECTOR | oid::TSQUERY => {
+                Size::new(4 * length, escapes())
+            }
             // Each key and each value has two quotes, and a length of 4 bytes.
             _ if layout.is_some_and(|it| it.send == "hstore_send") => {
                 Size::new(2 * length + 2, escapes() + length / 2)

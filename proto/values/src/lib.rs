@@ -15,6 +15,7 @@ pub mod guess;
 pub mod json;
 mod nested;
 pub mod numeric;
+pub mod oid;
 mod reader;
 pub mod text;
 mod times;

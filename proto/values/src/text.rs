@@ -8,14 +8,11 @@ use crate::{
     buffer::{append, hex, integer},
     builtin,
     compound::{self, Compound, Range},
-    nested,
+    nested, oid,
     times::{self, Style},
     types::Types,
     value::Value,
 };
-
-/// The only built-in type whose arrays have another delimiter than a comma.
-const BOX_OID: u32 = 603;
 
 /// Appends the text of `value`. NULL is empty.
 pub fn write(types: &Types, value: Value<'_>, out: &mut String) {
@@ -71,9 +68,9 @@ fn compound(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> Option<(
 
 fn built_in(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> Option<()> {
     match oid {
-        18 => builtin::character(bytes, out),
+        oid::CHAR => builtin::character(bytes, out),
         // An `int2vector` or `oidvector` such as `1 2 3`.
-        22 | 30 => {
+        oid::INT2VECTOR | oid::OIDVECTOR => {
             for (at, item) in Value::items(types, Array::parse(bytes)?).enumerate() {
                 out.push_str(if at == 0 { "" } else { " " });
                 write(types, item, out);
@@ -113,7 +110,8 @@ fn array(types: &Types, array: Array<'_>, out: &mut String) {
         }
         out.push('=');
     }
-    let is_box = types.base(array.element_oid()) == BOX_OID;
+    // `box` is the only built-in type whose array delimiter is not a comma.
+    let is_box = types.base(array.element_oid()) == oid::BOX;
     dimension(types, array, if is_box { ';' } else { ',' }, out);
 }
 

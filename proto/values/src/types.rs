@@ -4,6 +4,8 @@ use std::collections::HashMap;
 
 use pgcapture_proto::admin::v1::TypeLayout;
 
+use crate::oid;
+
 /// Type layouts and object names. Built-in types need no layout.
 #[derive(Debug, Default)]
 pub struct Types {
@@ -28,7 +30,20 @@ impl Types {
     /// Returns whether `oid` is a type such as `regclass`, whose values are shown as object names.
     #[must_use]
     pub const fn is_oid_alias(oid: u32) -> bool {
-        matches!(oid, 24 | 2202..=2206 | 3734 | 3769 | 4089 | 4096 | 4191)
+        matches!(
+            oid,
+            oid::REGPROC
+                | oid::REGPROCEDURE
+                | oid::REGOPER
+                | oid::REGOPERATOR
+                | oid::REGCLASS
+                | oid::REGTYPE
+                | oid::REGCONFIG
+                | oid::REGDICTIONARY
+                | oid::REGNAMESPACE
+                | oid::REGROLE
+                | oid::REGCOLLATION
+        )
     }
 
     /// Returns the base type of a domain, or `oid` itself for any other type.
@@ -66,12 +81,12 @@ impl Types {
 /// Returns the subtype OID of a built-in range or multirange type.
 pub(crate) const fn range_subtype(range: u32) -> Option<u32> {
     Some(match range {
-        3904 | 4451 => 23,
-        3906 | 4532 => 1700,
-        3908 | 4533 => 1114,
-        3910 | 4534 => 1184,
-        3912 | 4535 => 1082,
-        3926 | 4536 => 20,
+        oid::INT4RANGE | oid::INT4MULTIRANGE => oid::INT4,
+        oid::NUMRANGE | oid::NUMMULTIRANGE => oid::NUMERIC,
+        oid::TSRANGE | oid::TSMULTIRANGE => oid::TIMESTAMP,
+        oid::TSTZRANGE | oid::TSTZMULTIRANGE => oid::TIMESTAMPTZ,
+        oid::DATERANGE | oid::DATEMULTIRANGE => oid::DATE,
+        oid::INT8RANGE | oid::INT8MULTIRANGE => oid::INT8,
         _ => return None,
     })
 }

@@ -9,6 +9,7 @@ use crate::{
     array::{Array, Item},
     builtin,
     numeric::Numeric,
+    oid,
     types::{Types, range_subtype},
 };
 
@@ -82,25 +83,27 @@ impl<'a> Value<'a> {
     fn typed(oid: u32, bytes: &'a [u8]) -> Option<Self> {
         let int8 = || bytes.try_into().ok().map(i64::from_be_bytes);
         Some(match oid {
-            16 => Self::Bool(*bytes.first()? != 0),
-            17 => Self::Bytea(bytes),
-            21 => Self::Int2(i16::from_be_bytes(bytes.try_into().ok()?)),
-            23 => Self::Int4(i32::from_be_bytes(bytes.try_into().ok()?)),
-            20 => Self::Int8(int8()?),
-            26 => Self::Oid(u32::from_be_bytes(bytes.try_into().ok()?)),
-            700 => Self::Float4(f32::from_be_bytes(bytes.try_into().ok()?)),
-            701 => Self::Float8(f64::from_be_bytes(bytes.try_into().ok()?)),
-            19 | 25 | 142 | 1042 | 1043 | 1790 => Self::Text(str::from_utf8(bytes).ok()?),
-            114 => Self::Json(str::from_utf8(bytes).ok()?),
-            3802 => Self::Json(str::from_utf8(bytes.strip_prefix(&[1])?).ok()?),
-            1082 => Self::Date(i32::from_be_bytes(bytes.try_into().ok()?)),
-            1083 => Self::Time(int8().filter(|micros| *micros >= 0)?),
-            1114 => Self::Timestamp(int8()?),
-            1184 => Self::TimestampTz(int8()?),
-            1700 => Self::Numeric(Numeric::normalized(bytes)?),
-            2950 => Self::Uuid(bytes.try_into().ok()?),
-            // `"char"`, `int2vector` and `oidvector` have only a text form.
-            18 | 22 | 30 => return None,
+            oid::BOOL => Self::Bool(*bytes.first()? != 0),
+            oid::BYTEA => Self::Bytea(bytes),
+            oid::INT2 => Self::Int2(i16::from_be_bytes(bytes.try_into().ok()?)),
+            oid::INT4 => Self::Int4(i32::from_be_bytes(bytes.try_into().ok()?)),
+            oid::INT8 => Self::Int8(int8()?),
+            oid::OID => Self::Oid(u32::from_be_bytes(bytes.try_into().ok()?)),
+            oid::FLOAT4 => Self::Float4(f32::from_be_bytes(bytes.try_into().ok()?)),
+            oid::FLOAT8 => Self::Float8(f64::from_be_bytes(bytes.try_into().ok()?)),
+            oid::NAME | oid::TEXT | oid::XML | oid::BPCHAR | oid::VARCHAR | oid::REFCURSOR => {
+                Self::Text(str::from_utf8(bytes).ok()?)
+            }
+            oid::JSON => Self::Json(str::from_utf8(bytes).ok()?),
+            oid::JSONB => Self::Json(str::from_utf8(bytes.strip_prefix(&[1])?).ok()?),
+            oid::DATE => Self::Date(i32::from_be_bytes(bytes.try_into().ok()?)),
+            oid::TIME => Self::Time(int8().filter(|micros| *micros >= 0)?),
+            oid::TIMESTAMP => Self::Timestamp(int8()?),
+            oid::TIMESTAMPTZ => Self::TimestampTz(int8()?),
+            oid::NUMERIC => Self::Numeric(Numeric::normalized(bytes)?),
+            oid::UUID => Self::Uuid(bytes.try_into().ok()?),
+            // These types have only a text form.
+            oid::CHAR | oid::INT2VECTOR | oid::OIDVECTOR => return None,
             _ if Types::is_oid_alias(oid) || range_subtype(oid).is_some() => return None,
             _ => {
                 // Array types are recognized by their layout, which a value of another

@@ -14,11 +14,13 @@
 
 use std::sync::Arc;
 
+use pgcapture_values::oid;
+
 use super::{
     change::{Change, Field, Value},
     guard::Literal,
     sql,
-    table::{Column, FIRST_USER_OID, Form, TSQUERY_OID, Table},
+    table::{Column, FIRST_USER_OID, Form, Table},
 };
 use crate::decode::relations::Operation;
 
@@ -251,12 +253,10 @@ impl Parameter {
     /// Returns whether `value` is an empty `tsquery`, `int2vector` or `oidvector`. PostgreSQL sends these in binary
     /// format, but receives them only as text.
     pub(super) fn needs_empty_text(&self, value: &[u8]) -> bool {
-        const INT2VECTOR_OID: u32 = 22;
-        const OIDVECTOR_OID: u32 = 30;
         const VECTOR_HEADER_BYTES: usize = 20;
         match self.type_oid {
-            TSQUERY_OID => value == [0; 4],
-            INT2VECTOR_OID | OIDVECTOR_OID => value.len() == VECTOR_HEADER_BYTES,
+            oid::TSQUERY => value == [0; 4],
+            oid::INT2VECTOR | oid::OIDVECTOR => value.len() == VECTOR_HEADER_BYTES,
             _ => false,
         }
     }

@@ -3,7 +3,7 @@
 
 use std::{collections::HashMap, hash::BuildHasher, iter::successors};
 
-use pgcapture_values::array::RawArray;
+use pgcapture_values::{array::RawArray, oid};
 
 use super::guard::Guard;
 
@@ -109,9 +109,6 @@ pub enum TypeStructure {
     Base(u32),
 }
 
-pub(super) const TSQUERY_OID: u32 = 3615;
-const XML_OID: u32 = 142;
-
 /// Returns whether a stored value can have other bytes than the same value from the stream.
 ///
 /// The bytes of a `tsquery` depend on whether it was written in text or binary format. PostgreSQL sends `xml` without
@@ -130,7 +127,7 @@ pub fn has_varying_bytes<S: BuildHasher>(
     is_array
         || parts
             .take(DEPTH_MAX as usize)
-            .any(|oid| matches!(oid, TSQUERY_OID | XML_OID))
+            .any(|oid| matches!(oid, oid::TSQUERY | oid::XML))
 }
 
 impl Form {

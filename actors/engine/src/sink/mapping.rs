@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use hmac::{Hmac, Mac as _};
-use pgcapture_values::{Value, growth, text};
+use pgcapture_values::{Value, growth, oid, text};
 use sha2::Sha256;
 
 use super::{
@@ -12,7 +12,7 @@ use super::{
     event::{Operation, Row},
     predicate::BoundPredicate,
     rules::{ColumnPattern, Mask, Rules},
-    table::{BYTEA_OID, Column, TEXT_OID, Table},
+    table::{Column, Table},
 };
 use crate::{
     apply::change::{self, Change, Field},
@@ -245,7 +245,7 @@ impl Mapping {
         for column in &mut table.columns {
             if column.mask.is_none() && names.contains(&&column.name) {
                 (column.type_oid, column.base_type_oid, column.is_array) =
-                    (BYTEA_OID, BYTEA_OID, false);
+                    (oid::BYTEA, oid::BYTEA, false);
             }
         }
         Some(Row {
@@ -521,9 +521,9 @@ fn masked_column(column: &Column, mask: Option<&Mask>, hash_key: Option<&HashKey
     let as_text = |mask, existing_rows_value| Column {
         name: column.name.clone(),
         number: column.number,
-        type_oid: TEXT_OID,
+        type_oid: oid::TEXT,
         type_name: "text".to_owned(),
-        base_type_oid: TEXT_OID,
+        base_type_oid: oid::TEXT,
         type_modifier: -1,
         is_not_null: column.is_not_null,
         existing_rows_value,

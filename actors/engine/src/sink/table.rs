@@ -3,20 +3,15 @@
 use std::sync::Arc;
 
 use pgcapture_proto::pgcapture::{ColumnSchema, TableSchema, table_schema::Origin};
-use pgcapture_values::{Types, Value};
+use pgcapture_values::{Types, Value, oid};
 use serde::{Deserialize, Serialize};
 
 use super::cells::Cell;
 use crate::{apply::table::FIRST_USER_OID, dump::TableName};
 
-/// OID of the type `text`.
-pub const TEXT_OID: u32 = 25;
-
 /// The resync reason for a table that the target stored during another incarnation of the source.
 pub const SWITCHED: &str =
     "the source has switched to another database, in which the table has other OIDs";
-
-pub(super) const BYTEA_OID: u32 = 17;
 
 /// A table after column selection and masking. A changed schema is a new `Arc<Table>`, so sinks can
 /// cache by pointer for as long as they hold the `Arc`.
@@ -124,7 +119,7 @@ impl Table {
             Cell::Absent => return None,
             Cell::Null => Value::Null,
             Cell::Binary(bytes) => Value::decode(&self.types, column.type_oid, bytes),
-            Cell::Text(bytes) => Value::decode(&self.types, TEXT_OID, bytes),
+            Cell::Text(bytes) => Value::decode(&self.types, oid::TEXT, bytes),
         })
     }
 
@@ -138,8 +133,7 @@ impl Column {
     /// uncertain for `money`, which follows a locale, and for the types of extensions.
     #[must_use]
     pub const fn has_portable_text(&self) -> bool {
-        const MONEY_OID: u32 = 790;
-        (self.base_type_oid != MONEY_OID && self.base_type_oid < FIRST_USER_OID)
+        (self.base_type_oid != oid::MONEY && self.base_type_oid < FIRST_USER_OID)
             || !self.enum_labels.is_empty()
     }
 
@@ -178,7 +172,7 @@ impl Column {
     #[must_use]
     pub const fn numeric_precision(&self) -> Option<(u32, i32)> {
         match numeric_scale(self.type_modifier) {
-            Some(scale) if self.base_type_oid == 1700 => {
+            Some(scale) if self.base_type_oid == oid::NUMERIC => {
                 Some((((self.type_modifier - 4) >> 16).cast_unsigned(), scale))
             }
             Some(_) | None => None,
@@ -198,34 +192,39 @@ pub(super) const fn numeric_scale(modifier: i32) -> Option<i32> {
 /// longer describes.
 const fn element_type(array: u32) -> Option<u32> {
     Some(match array {
-        143 => 142,
-        199 => 114,
-        651 => 650,
-        775 => 774,
-        791 => 790,
-        1000 => 16,
-        1001 => 17,
-        1005 => 21,
-        1007 => 23,
-        1009 => 25,
-        1014 => 1042,
-        1015 => 1043,
-        1016 => 20,
-        1021 => 700,
-        1022 => 701,
-        1028 => 26,
-        1040 => 829,
-        1041 => 869,
-        1115 => 1114,
-        1182 => 1082,
-        1183 => 1083,
-        1185 => 1184,
-        1187 => 1186,
-        1231 => 1700,
-        1270 => 1266,
-        2951 => 2950,
-        3807 => 3802,
-        3905 | 3907 | 3909 | 3911 | 3913 | 3927 => array - 1,
+        oid::XML_ARRAY => oid::XML,
+        oid::JSON_ARRAY => oid::JSON,
+        oid::CIDR_ARRAY => oid::CIDR,
+        oid::MACADDR8_ARRAY => oid::MACADDR8,
+        oid::MONEY_ARRAY => oid::MONEY,
+        oid::BOOL_ARRAY => oid::BOOL,
+        oid::BYTEA_ARRAY => oid::BYTEA,
+        oid::INT2_ARRAY => oid::INT2,
+        oid::INT4_ARRAY => oid::INT4,
+        oid::TEXT_ARRAY => oid::TEXT,
+        oid::BPCHAR_ARRAY => oid::BPCHAR,
+        oid::VARCHAR_ARRAY => oid::VARCHAR,
+        oid::INT8_ARRAY => oid::INT8,
+        oid::FLOAT4_ARRAY => oid::FLOAT4,
+        oid::FLOAT8_ARRAY => oid::FLOAT8,
+        oid::OID_ARRAY => oid::OID,
+        oid::MACADDR_ARRAY => oid::MACADDR,
+        oid::INET_ARRAY => oid::INET,
+        oid::TIMESTAMP_ARRAY => oid::TIMESTAMP,
+        oid::DATE_ARRAY => oid::DATE,
+        oid::TIME_ARRAY => oid::TIME,
+        oid::TIMESTAMPTZ_ARRAY => oid::TIMESTAMPTZ,
+        oid::INTERVAL_ARRAY => oid::INTERVAL,
+        oid::NUMERIC_ARRAY => oid::NUMERIC,
+        oid::TIMETZ_ARRAY => oid::TIMETZ,
+        oid::UUID_ARRAY => oid::UUID,
+        oid::JSONB_ARRAY => oid::JSONB,
+        oid::INT4RANGE_ARRAY => oid::INT4RANGE,
+        oid::NUMRANGE_ARRAY => oid::NUMRANGE,
+        oid::TSRANGE_ARRAY => oid::TSRANGE,
+        oid::TSTZRANGE_ARRAY => oid::TSTZRANGE,
+        oid::DATERANGE_ARRAY => oid::DATERANGE,
+        oid::INT8RANGE_ARRAY => oid::INT8RANGE,
         _ => return None,
     })
 }

@@ -6,6 +6,7 @@ use pgcapture_engine::{
     codes::sink,
     sink::{error::SinkError, stamp::Stamp, table::Table},
 };
+use pgcapture_values::oid;
 
 use super::{
     catalog::{self, Catalog},
@@ -153,8 +154,9 @@ fn warnings(config: &Config, tables: &[Arc<Table>], years: Years) -> Vec<String>
             dates.extend(matches!(target.scalar, Scalar::Date | Scalar::Timestamp).then(name));
             decimals.extend(matches!(target.scalar, Scalar::Decimal(..)).then(name));
             arrays.extend(target.is_array.then(name));
-            numerics
-                .extend((column.base_type_oid == 1700 && target.scalar == Scalar::Text).then(name));
+            numerics.extend(
+                (column.base_type_oid == oid::NUMERIC && target.scalar == Scalar::Text).then(name),
+            );
         }
     }
     let risks = risks.into_iter().filter(|(_, names)| !names.is_empty());

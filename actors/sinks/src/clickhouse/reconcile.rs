@@ -9,6 +9,7 @@ use pgcapture_engine::{
     lsn::PgTime,
     sink::table::{Column, Exactness, SWITCHED, Table},
 };
+use pgcapture_values::oid;
 
 use super::{
     config::Config,
@@ -237,7 +238,7 @@ fn value_change(before: &Column, after: &Column) -> Option<&'static str> {
 
 /// Returns whether a column's type is the same, or is a string type with a higher limit.
 fn keeps_values(before: &Column, after: &Column) -> bool {
-    let is_string = |it: &Column| matches!(it.type_oid, 25 | 1043);
+    let is_string = |it: &Column| matches!(it.type_oid, oid::TEXT | oid::VARCHAR);
     let limit = |it: &Column| it.type_modifier.cast_unsigned();
     (before.type_oid, before.type_modifier) == (after.type_oid, after.type_modifier)
         || (is_string(before) && is_string(after) && limit(before) <= limit(after))

@@ -3,12 +3,10 @@
 use std::fmt;
 
 use pgcapture_engine::sink::table::Column;
+use pgcapture_values::oid;
 use serde::{Deserialize, Serialize};
 
 const DECIMAL_DIGITS_MAX: u32 = 76;
-
-/// The text format of an array of `box` has another delimiter.
-const BOX_OID: u32 = 603;
 
 /// The discriminator of NULL in a `Variant`.
 const VARIANT_NULL: u8 = 255;
@@ -47,23 +45,23 @@ pub(super) struct Type {
 impl Scalar {
     fn of(column: &Column) -> Self {
         match column.base_type_oid {
-            16 => Self::Bool,
-            17 => Self::Bytes,
-            20 => Self::Int64,
-            21 => Self::Int16,
-            23 => Self::Int32,
-            26 => Self::UInt32,
-            700 => Self::Float32,
-            701 => Self::Float64,
-            1082 => Self::Date,
-            1114 | 1184 => Self::Timestamp,
-            1700 => column
+            oid::BOOL => Self::Bool,
+            oid::BYTEA => Self::Bytes,
+            oid::INT8 => Self::Int64,
+            oid::INT2 => Self::Int16,
+            oid::INT4 => Self::Int32,
+            oid::OID => Self::UInt32,
+            oid::FLOAT4 => Self::Float32,
+            oid::FLOAT8 => Self::Float64,
+            oid::DATE => Self::Date,
+            oid::TIMESTAMP | oid::TIMESTAMPTZ => Self::Timestamp,
+            oid::NUMERIC => column
                 .numeric_precision()
                 .map_or(Self::Text, |(precision, scale)| {
                     let whole = precision.saturating_add_signed(-scale);
                     Self::decimal(whole, scale.max(0).cast_unsigned())
                 }),
-            2950 => Self::Uuid,
+            oid::UUID => Self::Uuid,
             _ if !column.enum_labels.is_empty() => Self::Label,
             _ => Self::Text,
         }
@@ -134,8 +132,9 @@ impl Scalar {
 impl Type {
     /// Returns the type for a column. `is_text` is set if the user wants it stored as text.
     pub(super) fn of(column: &Column, is_key: bool, is_text: bool) -> Self {
-        // A sorting key cannot contain nullable elements.
-        let is_text = is_text || (column.is_array && (is_key || column.base_type_oid == BOX_OID));
+        // A sorting key cannot contain nullable elements. The text format of an array of `box` has
+        // another delimiter.
+        let is_text = is_text || (column.is_array && (is_key || column.base_type_oid == oid::BOX));
         Self {
             scalar: if is_text {
                 Scalar::Text

@@ -9,7 +9,7 @@ use pgcapture_values::{
     calendar::{DAY_MICROS, UNIX_TO_POSTGRES_DAYS},
     from_text,
     numeric::Numeric,
-    text,
+    oid, text,
 };
 
 use super::types::{Scalar, Type, put_length, put_string};
@@ -122,7 +122,14 @@ impl ValueEncoder {
             }
             Scalar::Bytes | Scalar::Label => put_string(bytes, out),
             // The binary format of these types is their text.
-            Scalar::Text if matches!(oid, 19 | 25 | 114 | 1042 | 1043) => put_string(bytes, out),
+            Scalar::Text
+                if matches!(
+                    oid,
+                    oid::NAME | oid::TEXT | oid::JSON | oid::BPCHAR | oid::VARCHAR
+                ) =>
+            {
+                put_string(bytes, out);
+            }
             Scalar::Text => {
                 self.text.clear();
                 text::write(types, Value::decode(types, oid, bytes), &mut self.text);

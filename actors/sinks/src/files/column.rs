@@ -11,15 +11,12 @@ use parquet::{
     errors::ParquetError,
     file::properties::DEFAULT_PAGE_SIZE,
 };
-use pgcapture_engine::sink::{
-    cells::Cell,
-    table::{Column, TEXT_OID},
-};
+use pgcapture_engine::sink::{cells::Cell, table::Column};
 use pgcapture_values::{
     Types, Value,
     array::RawArray,
     calendar::{DAY_MICROS, UNIX_TO_POSTGRES_DAYS},
-    from_text, text,
+    from_text, oid, text,
 };
 
 use super::field::{Field, INT64_DIGITS, Scalar};
@@ -189,7 +186,7 @@ impl ColumnData {
         binary: &mut Vec<u8>,
     ) -> Result<(), ConversionError> {
         let is_text = matches!(self.field.scalar, Scalar::String | Scalar::Json);
-        let oid = if is_text { TEXT_OID } else { base_oid };
+        let oid = if is_text { oid::TEXT } else { base_oid };
         let convert = |text: &str, out: &mut Vec<u8>| {
             if is_text {
                 out.extend_from_slice(text.as_bytes());

@@ -7,6 +7,7 @@ use pgcapture_engine::sink::{
     rules::ColumnList,
     table::{Column, Table},
 };
+use pgcapture_values::oid;
 use serde::{Deserialize, Serialize};
 
 /// The option that stores chosen columns as strings in Parquet files.
@@ -118,19 +119,19 @@ fn decimal(column: &Column) -> Option<Scalar> {
 
 fn scalar(column: &Column) -> Scalar {
     match column.base_type_oid {
-        16 => Scalar::Boolean,
-        17 => Scalar::Binary,
-        20 | 26 => Scalar::Int64,
-        21 => Scalar::Int16,
-        23 => Scalar::Int32,
-        114 | 3802 => Scalar::Json,
-        700 => Scalar::Float,
-        701 => Scalar::Double,
-        1082 => Scalar::Date,
-        1083 => Scalar::Time,
-        1114 => Scalar::Timestamp,
-        1184 => Scalar::TimestampUtc,
-        2950 => Scalar::Uuid,
+        oid::BOOL => Scalar::Boolean,
+        oid::BYTEA => Scalar::Binary,
+        oid::INT8 | oid::OID => Scalar::Int64,
+        oid::INT2 => Scalar::Int16,
+        oid::INT4 => Scalar::Int32,
+        oid::JSON | oid::JSONB => Scalar::Json,
+        oid::FLOAT4 => Scalar::Float,
+        oid::FLOAT8 => Scalar::Double,
+        oid::DATE => Scalar::Date,
+        oid::TIME => Scalar::Time,
+        oid::TIMESTAMP => Scalar::Timestamp,
+        oid::TIMESTAMPTZ => Scalar::TimestampUtc,
+        oid::UUID => Scalar::Uuid,
         _ => decimal(column).unwrap_or(Scalar::String),
     }
 }
@@ -153,8 +154,8 @@ pub(super) fn fields(table: &Table, strings: &ColumnList) -> Vec<(usize, Field)>
         }
         // The text formats of `int2vector`, `oidvector` and `box[]` are not those of other arrays.
         let is_string = strings.contains(&table.name, &column.name)
-            || matches!(column.type_oid, 22 | 30)
-            || column.base_type_oid == 603;
+            || matches!(column.type_oid, oid::INT2VECTOR | oid::OIDVECTOR)
+            || column.base_type_oid == oid::BOX;
         let field = Field {
             name: match is_reserved || *count > 1 {
                 true => format!("{RESERVED_PREFIX}{count}_{}", column.name),

@@ -6,6 +6,7 @@ use pgcapture_engine::{
     dump::TableName,
     sink::table::{Column, Exactness, SWITCHED, Table},
 };
+use pgcapture_values::oid;
 use serde::{Deserialize, Serialize};
 
 use super::field::Field;
@@ -78,7 +79,7 @@ impl Shape {
 /// Returns whether a column keeps its values. `varchar` and `text` have the same ones.
 fn has_same_type(before: &Field, after: &Field) -> bool {
     let values = |field: &Field| match field.type_oid {
-        1043 => (25, field.scalar, field.is_list),
+        oid::VARCHAR => (oid::TEXT, field.scalar, field.is_list),
         oid => (oid, field.scalar, field.is_list),
     };
     let has_details = before.number != 0 && after.number != 0;

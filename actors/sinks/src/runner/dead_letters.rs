@@ -8,22 +8,21 @@ use pgcapture_engine::{
         cells::{Cell, Cells},
         error::SinkError,
         event::{Batch, Body, DeadLetter, Event, Operation, Row},
-        table::{Column, Exactness, TEXT_OID, Table},
+        table::{Column, Exactness, Table},
     },
 };
+use pgcapture_values::oid;
 
 use crate::format::{Output, json::Json};
-
-const JSON_OID: u32 = 114;
 
 /// Enough for the names of all columns of a row, and for the rest of its event.
 const FRAMING_BYTES_MAX: usize = 1 << 20;
 
 pub(super) fn table() -> Arc<Table> {
     let columns = [
-        ("sink", TEXT_OID, "text"),
-        ("reason", TEXT_OID, "text"),
-        ("event", JSON_OID, "json"),
+        ("sink", oid::TEXT, "text"),
+        ("reason", oid::TEXT, "text"),
+        ("event", oid::JSON, "json"),
     ];
     let columns = columns
         .into_iter()

@@ -1,6 +1,6 @@
 //! Converts values of common types from text format to binary format, without changing their encoding.
 
-use pgcapture_values::from_text;
+use pgcapture_values::{from_text, oid};
 
 use super::{Shape, Shapes, values::DEPTH_MAX};
 
@@ -51,27 +51,27 @@ fn put(shapes: &Shapes, oid: u32, text: &[u8], out: &mut Vec<u8>, depth: u32) ->
 
 /// The OIDs of the built-in arrays whose elements can be converted, each with the OID of its elements.
 const ELEMENT_TYPES: [(u32, u32); 21] = [
-    (199, 114),   // json
-    (791, 790),   // money
-    (1000, 16),   // boolean
-    (1001, 17),   // bytea
-    (1003, 19),   // name
-    (1005, 21),   // smallint
-    (1007, 23),   // integer
-    (1009, 25),   // text
-    (1014, 1042), // char(n)
-    (1015, 1043), // varchar
-    (1016, 20),   // bigint
-    (1021, 700),  // real
-    (1022, 701),  // double precision
-    (1028, 26),   // oid
-    (1115, 1114), // timestamp
-    (1182, 1082), // date
-    (1183, 1083), // time
-    (1185, 1184), // timestamptz
-    (1231, 1700), // numeric
-    (2951, 2950), // uuid
-    (3807, 3802), // jsonb
+    (oid::JSON_ARRAY, oid::JSON),
+    (oid::MONEY_ARRAY, oid::MONEY),
+    (oid::BOOL_ARRAY, oid::BOOL),
+    (oid::BYTEA_ARRAY, oid::BYTEA),
+    (oid::NAME_ARRAY, oid::NAME),
+    (oid::INT2_ARRAY, oid::INT2),
+    (oid::INT4_ARRAY, oid::INT4),
+    (oid::TEXT_ARRAY, oid::TEXT),
+    (oid::BPCHAR_ARRAY, oid::BPCHAR),
+    (oid::VARCHAR_ARRAY, oid::VARCHAR),
+    (oid::INT8_ARRAY, oid::INT8),
+    (oid::FLOAT4_ARRAY, oid::FLOAT4),
+    (oid::FLOAT8_ARRAY, oid::FLOAT8),
+    (oid::OID_ARRAY, oid::OID),
+    (oid::TIMESTAMP_ARRAY, oid::TIMESTAMP),
+    (oid::DATE_ARRAY, oid::DATE),
+    (oid::TIME_ARRAY, oid::TIME),
+    (oid::TIMESTAMPTZ_ARRAY, oid::TIMESTAMPTZ),
+    (oid::NUMERIC_ARRAY, oid::NUMERIC),
+    (oid::UUID_ARRAY, oid::UUID),
+    (oid::JSONB_ARRAY, oid::JSONB),
 ];
 
 fn element_type(array: u32) -> Option<u32> {

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use pgcapture_values::oid;
+
 use crate::lsn::Lsn;
 
 /// Returns whether `xid` is older than `other`, allowing for transaction ID wraparound.
@@ -15,11 +17,27 @@ pub(super) const fn precedes(xid: u32, other: u32) -> bool {
 /// Objects with this OID or higher were created after `initdb`.
 const FIRST_NORMAL_OID: u32 = 16_384;
 
-/// Types that are always loaded, because a dropped or retyped column probably had one of them: `bool`, `bytea`, the
-/// numbers, the strings, the dates and times, `uuid`, `json` and `jsonb`.
+/// Types that are always loaded, because a dropped or retyped column probably had one of them.
 const COMMON_TYPES: [u32; 19] = [
-    16, 17, 20, 21, 23, 700, 701, 1700, 25, 1042, 1043, 1082, 1083, 1114, 1184, 1186, 2950, 114,
-    3802,
+    oid::BOOL,
+    oid::BYTEA,
+    oid::INT8,
+    oid::INT2,
+    oid::INT4,
+    oid::FLOAT4,
+    oid::FLOAT8,
+    oid::NUMERIC,
+    oid::TEXT,
+    oid::BPCHAR,
+    oid::VARCHAR,
+    oid::DATE,
+    oid::TIME,
+    oid::TIMESTAMP,
+    oid::TIMESTAMPTZ,
+    oid::INTERVAL,
+    oid::UUID,
+    oid::JSON,
+    oid::JSONB,
 ];
 
 /// The catalog rows of one database.

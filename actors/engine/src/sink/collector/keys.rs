@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use pgcapture_proto::pgcapture::{ColumnSchema, TableSchema};
+use pgcapture_values::oid;
 
 use crate::sink::table::numeric_scale;
 
@@ -100,20 +101,18 @@ fn column<'a>(schema: &'a TableSchema, name: &str) -> Option<&'a ColumnSchema> {
 /// Returns whether a type change makes some sink format write the same stored values differently. Type
 /// changes that rewrite the table are not covered, because rewrites are reported separately.
 fn is_reformatted(before: &ColumnSchema, after: &ColumnSchema) -> bool {
-    const CIDR: u32 = 650;
-    const INET: u32 = 869;
-    const TIME: u32 = 1083;
-    const TIMESTAMP: u32 = 1114;
-    const TIMESTAMPTZ: u32 = 1184;
-    const NUMERIC: u32 = 1700;
     let [was, is] = [before.type_modifier, after.type_modifier];
     let decimals = |modifier: i32| u32::try_from(modifier).unwrap_or(6);
     match (before.base_type_oid, after.base_type_oid) {
-        (TIMESTAMP, TIMESTAMPTZ) | (TIMESTAMPTZ, TIMESTAMP) | (CIDR, INET) => true,
+        (oid::TIMESTAMP, oid::TIMESTAMPTZ)
+        | (oid::TIMESTAMPTZ, oid::TIMESTAMP)
+        | (oid::CIDR, oid::INET) => true,
         // Debezium's format has milliseconds for up to three decimals.
-        (TIME, TIME) | (TIMESTAMP, TIMESTAMP) => (decimals(was) <= 3) != (decimals(is) <= 3),
-        (TIMESTAMPTZ, TIMESTAMPTZ) => decimals(was) != decimals(is),
-        (NUMERIC, NUMERIC) => numeric_scale(was) != numeric_scale(is),
+        (oid::TIME, oid::TIME) | (oid::TIMESTAMP, oid::TIMESTAMP) => {
+            (decimals(was) <= 3) != (decimals(is) <= 3)
+        }
+        (oid::TIMESTAMPTZ, oid::TIMESTAMPTZ) => decimals(was) != decimals(is),
+        (oid::NUMERIC, oid::NUMERIC) => numeric_scale(was) != numeric_scale(is),
         _ => false,
     }
 }

@@ -10,7 +10,7 @@ use jiff::{
 use pgcapture_values::{
     Value,
     calendar::{DAY_MICROS, UNIX_TO_POSTGRES_DAYS},
-    from_text, text,
+    from_text, oid, text,
 };
 
 use super::syntax::Literal;
@@ -89,23 +89,28 @@ impl Constant {
     ) -> Result<Self, String> {
         let (name, oid) = (&column.name, column.base_type_oid);
         let is_enum = table.types.layout(oid).is_some_and(|it| it.kind == "e");
-        let is_text = is_enum || matches!(oid, 19 | 25 | 1042 | 1043);
-        if is_ordering && (is_text || oid == 2950) {
+        let is_text = is_enum || matches!(oid, oid::NAME | oid::TEXT | oid::BPCHAR | oid::VARCHAR);
+        if is_ordering && (is_text || oid == oid::UUID) {
             return Err(format!("column \"{name}\" supports only =, <> and IN"));
         }
         let constant = match (oid, literal) {
             _ if column.is_array => None,
-            (16, Literal::Bool(value)) => Some(Self::Bool(*value)),
-            (20 | 21 | 23 | 26 | 1700, Literal::Number(text)) => match text.parse() {
-                Ok(integer) if oid != 1700 => Some(Self::Integer(integer)),
+            (oid::BOOL, Literal::Bool(value)) => Some(Self::Bool(*value)),
+            (
+                oid::INT8 | oid::INT2 | oid::INT4 | oid::OID | oid::NUMERIC,
+                Literal::Number(text),
+            ) => match text.parse() {
+                Ok(integer) if oid != oid::NUMERIC => Some(Self::Integer(integer)),
                 Ok(_) | Err(_) => Decimal::parse(text).map(Self::Decimal),
             },
-            (700 | 701, Literal::Number(text)) => text.parse().ok().map(Self::Float),
-            (1042, Literal::Text(text)) => {
+            (oid::FLOAT4 | oid::FLOAT8, Literal::Number(text)) => {
+                text.parse().ok().map(Self::Float)
+            }
+            (oid::BPCHAR, Literal::Text(text)) => {
                 Some(Self::Padded(text.trim_end_matches(' ').to_owned()))
             }
             (_, Literal::Text(text)) if is_text => Some(Self::Text(text.clone())),
-            (2950, Literal::Text(text)) => {
+            (oid::UUID, Literal::Text(text)) => {
                 let mut bytes = Vec::new();
                 let parsed = from_text::put(oid, text, &mut bytes).filter(|()| bytes.len() == 16);
                 parsed.map(|()| Self::Uuid(bytes))
@@ -168,13 +173,13 @@ impl Constant {
 fn time(oid: u32, text: &str) -> Option<i64> {
     let in_utc = |civil: DateTime| TimeZone::UTC.to_timestamp(civil).ok();
     let moment = match oid {
-        1082 => in_utc(text.parse::<Date>().ok()?.into())?,
-        1114 => in_utc(text.parse().ok()?)?,
-        1184 => text.parse::<Timestamp>().ok()?,
+        oid::DATE => in_utc(text.parse::<Date>().ok()?.into())?,
+        oid::TIMESTAMP => in_utc(text.parse().ok()?)?,
+        oid::TIMESTAMPTZ => text.parse::<Timestamp>().ok()?,
         _ => return None,
     };
     let micros = moment.as_microsecond() - UNIX_TO_POSTGRES_DAYS * DAY_MICROS;
-    Some(if oid == 1082 {
+    Some(if oid == oid::DATE {
         micros / DAY_MICROS
     } else {
         micros

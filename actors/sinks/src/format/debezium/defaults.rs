@@ -5,7 +5,7 @@
 //! schema, and so of the key's bytes.
 
 use pgcapture_engine::sink::table::Column;
-use pgcapture_values::Types;
+use pgcapture_values::{Types, oid};
 
 use super::{
     kind::{FromText, Kind, Type},
@@ -39,8 +39,8 @@ pub(super) fn of(column: &Column, of: Type, types: &Types) -> Option<String> {
             let zero = zero_text(of.oid)?;
             match (is_generated(expression), of.oid, expression) {
                 (true, ..) => zero,
-                (false, 16, "true") => "t",
-                (false, 16, _) => "f",
+                (false, oid::BOOL, "true") => "t",
+                (false, oid::BOOL, _) => "f",
                 (false, ..) => literal.as_deref().unwrap_or(expression),
             }
         }
@@ -59,14 +59,21 @@ pub(super) fn of(column: &Column, of: Type, types: &Types) -> Option<String> {
 /// Returns the text that stands for a generated default, if the type can have a default at all.
 const fn zero_text(oid: u32) -> Option<&'static str> {
     Some(match oid {
-        16 => "f",
-        20 | 21 | 23 | 700 | 701 | 1560 | 1562 | 1700 => "0",
-        25 | 142 | 1042 | 1043 => "",
-        114 | 3802 => "{}",
-        1082 => "1970-01-01",
-        1083 | 1186 => "00:00:00",
-        1114 | 1184 => "1970-01-01 00:00:00",
-        2950 => "00000000-0000-0000-0000-000000000000",
+        oid::BOOL => "f",
+        oid::INT8
+        | oid::INT2
+        | oid::INT4
+        | oid::FLOAT4
+        | oid::FLOAT8
+        | oid::BIT
+        | oid::VARBIT
+        | oid::NUMERIC => "0",
+        oid::TEXT | oid::XML | oid::BPCHAR | oid::VARCHAR => "",
+        oid::JSON | oid::JSONB => "{}",
+        oid::DATE => "1970-01-01",
+        oid::TIME | oid::INTERVAL => "00:00:00",
+        oid::TIMESTAMP | oid::TIMESTAMPTZ => "1970-01-01 00:00:00",
+        oid::UUID => "00000000-0000-0000-0000-000000000000",
         _ => return None,
     })
 }

@@ -1,7 +1,7 @@
 //! Maps PostgreSQL types to Debezium's types, and describes them as Kafka Connect schemas.
 
 use pgcapture_engine::sink::table::Column;
-use pgcapture_values::Types;
+use pgcapture_values::{Types, oid};
 
 use super::{
     jackson::{self, quoted},
@@ -177,19 +177,19 @@ impl FromBinary {
             4.. => Unit::Micros,
         };
         Some(match column.base_type_oid {
-            16 => Self::Bool,
-            17 => Self::Bytes,
-            20 => Self::Int64,
-            21 => Self::Int16,
-            23 => Self::Int32,
-            26 => Self::Oid,
-            700 => Self::Float,
-            701 => Self::Double,
-            1082 => Self::Date,
-            1083 => Self::Time(unit),
-            1114 => Self::Timestamp(unit),
-            1184 => Self::ZonedTimestamp { decimals },
-            1186 => Self::Interval,
+            oid::BOOL => Self::Bool,
+            oid::BYTEA => Self::Bytes,
+            oid::INT8 => Self::Int64,
+            oid::INT2 => Self::Int16,
+            oid::INT4 => Self::Int32,
+            oid::OID => Self::Oid,
+            oid::FLOAT4 => Self::Float,
+            oid::FLOAT8 => Self::Double,
+            oid::DATE => Self::Date,
+            oid::TIME => Self::Time(unit),
+            oid::TIMESTAMP => Self::Timestamp(unit),
+            oid::TIMESTAMPTZ => Self::ZonedTimestamp { decimals },
+            oid::INTERVAL => Self::Interval,
             _ => return None,
         })
     }
@@ -222,19 +222,19 @@ impl FromText {
             return Self::Decimal { precision, scale };
         }
         match column.base_type_oid {
-            114 | 3802 => Self::String(Some("io.debezium.data.Json")),
-            142 => Self::String(Some("io.debezium.data.Xml")),
-            600 => Self::Point,
-            790 => Self::Money,
-            1266 => Self::ZonedTime,
-            1560 | 1562 => match column.type_modifier {
+            oid::JSON | oid::JSONB => Self::String(Some("io.debezium.data.Json")),
+            oid::XML => Self::String(Some("io.debezium.data.Xml")),
+            oid::POINT => Self::Point,
+            oid::MONEY => Self::Money,
+            oid::TIMETZ => Self::ZonedTime,
+            oid::BIT | oid::VARBIT => match column.type_modifier {
                 1 => Self::Bit,
                 ..1 => Self::Bits { length: i32::MAX },
                 length => Self::Bits { length },
             },
-            1700 => Self::VariableDecimal,
-            2950 => Self::Uuid,
-            3614 => Self::String(Some("io.debezium.data.Tsvector")),
+            oid::NUMERIC => Self::VariableDecimal,
+            oid::UUID => Self::Uuid,
+            oid::TSVECTOR => Self::String(Some("io.debezium.data.Tsvector")),
             _ if !column.enum_labels.is_empty() => Self::Enum,
             oid => match types.layout(oid).map(|layout| layout.send.as_str()) {
                 Some("hstore_send") => Self::Hstore,

@@ -2,7 +2,7 @@
 
 use std::{convert::Infallible, mem};
 
-use pgcapture_values::{Types, Value, array::RawArray, from_text, json, text};
+use pgcapture_values::{Types, Value, array::RawArray, from_text, json, oid, text};
 
 use super::{
     decimal::{Decimal, Unscaled},
@@ -15,9 +15,6 @@ use crate::format::output::Output;
 
 /// A buffer that one large value has grown beyond this size is released.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
-
-const BOX_OID: u32 = 603;
-const TIMESTAMPTZ_OID: u32 = 1184;
 
 /// A value that is not NULL.
 #[derive(Clone, Copy, Debug)]
@@ -114,8 +111,10 @@ impl Values {
                 binary(kind, context.is_key, &self.bytes, out)
             }
             (Kind::Text(kind), Input::Text(text)) => self.textual(kind, utf8(text)?, out),
-            // The two formats of `text`, `char(n)` and `varchar` are the same.
-            (Kind::Text(kind), Input::Binary(text)) if matches!(oid, 25 | 1042 | 1043) => {
+            // The two formats of these types are the same.
+            (Kind::Text(kind), Input::Binary(text))
+                if matches!(oid, oid::TEXT | oid::BPCHAR | oid::VARCHAR) =>
+            {
                 self.textual(kind, utf8(text)?, out)
             }
             (Kind::Text(kind), Input::Binary(bytes)) => {
@@ -158,7 +157,7 @@ impl Values {
             FromText::ZonedTime => {
                 self.bytes.clear();
                 let timestamp = ["2000-01-01 ", text].concat();
-                from_text::put(TIMESTAMPTZ_OID, &timestamp, &mut self.bytes)
+                from_text::put(oid::TIMESTAMPTZ, &timestamp, &mut self.bytes)
                     .ok_or(Problem::Malformed)?;
                 temporal::zoned_time(i64::from_be_bytes(sized(&self.bytes)?), out);
             }
@@ -224,8 +223,8 @@ fn binary(kind: FromBinary, is_key: bool, bytes: &[u8], out: &mut String) -> Res
 fn split_array(element_oid: u32, text: &str) -> Result<Vec<u8>, Problem> {
     // Boxes contain commas and are separated by semicolons, so the two are swapped for parsing.
     let swap = |byte: u8| match (element_oid, byte) {
-        (BOX_OID, b',') => b';',
-        (BOX_OID, b';') => b',',
+        (oid::BOX, b',') => b';',
+        (oid::BOX, b';') => b',',
         _ => byte,
     };
     let put = |element: &str, out: &mut Vec<u8>| {
