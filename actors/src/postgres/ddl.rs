@@ -98,7 +98,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 20;
+const VERSION: u32 = 21;
 
 /// The scripts that remove DDL capture. Each must run in its own transaction.
 pub static REMOVE: LazyLock<[String; 2]> = LazyLock::new(|| {

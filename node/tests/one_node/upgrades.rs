@@ -7,6 +7,7 @@ mod concurrent;
 mod contents;
 mod extension_tables;
 mod fence;
+mod keywords;
 mod managed;
 mod same_effect;
 mod settings;

@@ -1,5 +1,8 @@
 -- Statements that a replica runs around a replayed statement whose effect can differ from the source's: preparations
 -- before it, and corrections after it.
+--
+-- Each major version quotes only its own keywords. Text that a replica runs is therefore printed with all names in quotes.
+-- Definitions that it compares with its own have no quotes at all, because newer versions never quote some type names.
 
 -- Returns a DO statement that runs `body` with a safe search_path, and then restores the author's.
 CREATE OR REPLACE FUNCTION pgcapture.replica_block(body text)
@@ -22,9 +25,20 @@ RETURNS text LANGUAGE sql STRICT AS $function$
         END$block$, statement)) END
 $function$;
 
+-- Returns the statement that gives a replica the source's dates and times in the new defaults of some tables. The replica
+-- would read 'now' at another time. The caller has set the output formats.
+CREATE OR REPLACE FUNCTION pgcapture.clock_correction(ids oid[])
+RETURNS text LANGUAGE sql SET quote_all_identifiers = on AS $function$
+    SELECT pgcapture.with_standard_strings(string_agg(format('ALTER TABLE ONLY %s ALTER COLUMN %I SET DEFAULT %s',
+        adrelid::regclass, attname, pg_get_expr(adbin, adrelid)), '; '))
+    FROM unnest(ids) id JOIN pg_attrdef d ON adrelid = id JOIN pg_attribute ON attrelid = adrelid AND attnum = adnum
+    WHERE pgcapture.is_recent(d.xmin) AND attgenerated = ''
+    AND pg_get_expr(adbin, adrelid) ~ '[0-9]{2,}[-:][0-9]{2}[-:][0-9]{2}'
+$function$;
+
 -- Returns the statement that detaches a partition on a replica, unless a preparation has detached it already.
 CREATE OR REPLACE FUNCTION pgcapture.detach_once(parent regclass, child regclass)
-RETURNS text LANGUAGE sql STRICT AS $function$
+RETURNS text LANGUAGE sql STRICT SET quote_all_identifiers = on AS $function$
     SELECT pgcapture.replica_block(format(
         'IF EXISTS (SELECT FROM pg_inherits WHERE inhparent = %L::regclass AND inhrelid = to_regclass(%L)) '
             || 'THEN ALTER TABLE %1$s DETACH PARTITION %2$s; END IF', parent, child))
@@ -51,11 +65,12 @@ RETURNS text LANGUAGE sql STABLE STRICT SET quote_all_identifiers = off AS $func
             lost record;
         BEGIN
             FOR lost IN SELECT conrelid::regclass AS relation, conname FROM pg_constraint
-                WHERE conrelid = to_regclass(%L) AND conparentid = 0 AND pg_get_constraintdef(oid) = ANY (%L::text[])
+                WHERE conrelid = to_regclass(%L) AND conparentid = 0
+                AND replace(pg_get_constraintdef(oid), '"', '') = ANY (%L::text[])
             LOOP
                 EXECUTE format('ALTER TABLE %%s DROP CONSTRAINT %%I', lost.relation, lost.conname);
             END LOOP;
-        END$block$, child, array_agg(definition)))
+        END$block$, child, array_agg(replace(definition, '"', ''))))
     FROM (
         SELECT pg_get_constraintdef(k.oid) FROM pg_constraint k JOIN pg_class c ON c.oid = confrelid
         WHERE conrelid = parent AND relkind = 'p'
@@ -101,9 +116,9 @@ RETURNS text LANGUAGE plpgsql SET quote_all_identifiers = off AS $function$
 DECLARE
     describe constant text := $query$
         SELECT *, row_number() OVER (PARTITION BY relation, origin ORDER BY name) AS rank FROM (
-            SELECT indrelid::regclass::text AS relation, relname::text AS name, CASE
+            SELECT indrelid::regclass::text AS relation, relname::text AS name, replace(CASE
                 WHEN relispartition THEN pg_partition_root(indexrelid)::text
-                ELSE indisunique || substring(pg_get_indexdef(indexrelid) FROM ' USING .*') END AS origin
+                ELSE indisunique || substring(pg_get_indexdef(indexrelid) FROM ' USING .*') END, '"', '') AS origin
             FROM pg_index JOIN pg_class ON oid = indexrelid WHERE indexrelid = ANY (%s)) described$query$;
     indexes oid[];
     wanted jsonb;
@@ -131,9 +146,9 @@ BEGIN
                 LATERAL (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(relation)) b (schema))
             SELECT string_agg(format('ALTER INDEX %%s.%%I RENAME TO %%I; ', schema, actual.name, spare), '')
                 || string_agg(format('ALTER INDEX %%s.%%I RENAME TO %%I; ', schema, spare, wanted.name), '')
-            INTO renames FROM (%s) actual JOIN wanted USING (relation, origin, rank),
+            INTO renames FROM (%s) actual JOIN wanted USING (origin, rank),
             LATERAL (SELECT 'pgcapture_' || to_regclass(schema || '.' || quote_ident(actual.name))::oid) c (spare)
-            WHERE actual.name <> wanted.name;
+            WHERE to_regclass(actual.relation) = to_regclass(wanted.relation) AND actual.name <> wanted.name;
             EXECUTE coalesce(renames, '');
         EXCEPTION WHEN duplicate_table OR duplicate_object OR insufficient_privilege THEN NULL;
         END$block$, wanted, format(describe, format($candidates$ARRAY(SELECT holder FROM wanted
@@ -182,7 +197,7 @@ RETURNS text LANGUAGE plpgsql SET quote_all_identifiers = off AS $function$
 DECLARE
     wanted constant jsonb := (
         SELECT jsonb_agg(jsonb_build_object('relation', conrelid::regclass, 'name', conname,
-            'definition', pg_get_constraintdef(k.oid)) ORDER BY k.oid)
+            'definition', replace(pg_get_constraintdef(k.oid), '"', '')) ORDER BY k.oid)
         FROM pg_constraint k WHERE contype = 'f' AND conparentid = 0 AND (conrelid = detached OR conname ~ '_fkey[0-9]+$')
         AND conrelid IN (SELECT objid FROM pg_event_trigger_ddl_commands() WHERE object_type = 'table' UNION SELECT detached)
         AND pgcapture.is_own_write(k.xmin));
@@ -201,13 +216,15 @@ BEGIN
                 FROM jsonb_to_recordset(names) a (relation text, name name, definition text)
             LOOP
                 SELECT conname INTO actual FROM pg_constraint
-                WHERE conrelid = wanted.relation AND conparentid = 0 AND pg_get_constraintdef(oid) = wanted.definition
+                WHERE conrelid = wanted.relation AND conparentid = 0
+                AND replace(pg_get_constraintdef(oid), '"', '') = wanted.definition
                 AND (conname = wanted.name
                     OR NOT names @> jsonb_build_array(jsonb_build_object('name', conname, 'definition', wanted.definition)))
                 ORDER BY conname = wanted.name DESC, oid DESC LIMIT 1;
                 CONTINUE WHEN coalesce(actual = wanted.name, true);
                 SELECT oid INTO holder FROM pg_constraint WHERE conrelid = wanted.relation AND conname = wanted.name
-                AND (conparentid <> 0 OR names @> jsonb_build_array(jsonb_build_object('definition', pg_get_constraintdef(oid))));
+                AND (conparentid <> 0
+                    OR names @> jsonb_build_array(jsonb_build_object('definition', replace(pg_get_constraintdef(oid), '"', ''))));
                 IF FOUND THEN
                     EXECUTE format('ALTER TABLE %%s RENAME CONSTRAINT %%I TO %%I',
                         wanted.relation, wanted.name, left(wanted.name, 50) || '_' || holder);

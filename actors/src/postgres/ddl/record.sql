@@ -355,14 +355,7 @@ BEGIN
                 'is_uncapturable', (SELECT true FROM pg_class c WHERE kind = 'relation' AND c.oid = id AND CASE c.relkind
                     WHEN 'c' THEN NOT EXISTS (SELECT FROM pg_class typed WHERE typed.reloftype = c.reltype)
                     ELSE c.relkind IN ('v', 'm', 'f') END))),
-            -- The replica would read 'now' at another time.
-            'corrections', CASE WHEN reads_clock THEN (
-                SELECT pgcapture.with_standard_strings(string_agg(format('ALTER TABLE ONLY %s ALTER COLUMN %I SET DEFAULT %s',
-                    adrelid::regclass, attname, pg_get_expr(adbin, adrelid)), '; '))
-                FROM subject JOIN pg_attrdef d ON kind = 'relation' AND adrelid = id
-                JOIN pg_attribute ON attrelid = adrelid AND attnum = adnum
-                WHERE pgcapture.is_recent(d.xmin) AND attgenerated = ''
-                AND pg_get_expr(adbin, adrelid) ~ '[0-9]{2,}[-:][0-9]{2}[-:][0-9]{2}') END)
+            'corrections', CASE WHEN reads_clock THEN pgcapture.clock_correction(array_agg(id) FILTER (WHERE kind = 'relation')) END)
         FROM subject LEFT JOIN facts USING (n));
 END
 $function$;
@@ -448,7 +441,7 @@ $function$;
 -- Replaces each LIKE that names a temporary table with that table's columns. If it has brought constraints or indexes
 -- too, the fingerprint shows that a replica lacks them.
 CREATE OR REPLACE FUNCTION pgcapture.without_temporary_like(statement text)
-RETURNS text LANGUAGE plpgsql SET DateStyle = 'ISO' SET extra_float_digits = 3 AS $function$
+RETURNS text LANGUAGE plpgsql SET DateStyle = 'ISO' SET extra_float_digits = 3 SET quote_all_identifiers = on AS $function$
 DECLARE
     has_escapes constant boolean := NOT current_setting('standard_conforming_strings')::boolean;
     done text := '';
@@ -487,7 +480,7 @@ $function$;
 -- Returns a GRANT or REVOKE on all objects in some schemas with the names of these objects; NULL for another statement.
 -- When a replica runs it, transactions that committed first may have created more objects there.
 CREATE OR REPLACE FUNCTION pgcapture.exact_grant(statement text)
-RETURNS text LANGUAGE plpgsql STABLE AS $function$
+RETURNS text LANGUAGE plpgsql STABLE SET quote_all_identifiers = on AS $function$
 DECLARE
     parts constant text[] := regexp_match(statement, '(?i)^([^"]*)[[:space:]]on[[:space:]]+all[[:space:]]+([a-z]+)'
         || '[[:space:]]+in[[:space:]]+schema[[:space:]]+((?:(?:(?:"[^"]*")+|[^[:space:]",]+)[[:space:]]*,[[:space:]]*)*'
@@ -529,7 +522,7 @@ $function$;
 -- extensions, and objects of this server: publications, subscriptions, user mappings and our own schema.
 CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
--- pgcapture DDL capture, version 20
+-- pgcapture DDL capture, version 21
 DECLARE
     is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
     author text := current_setting('pgcapture.caller_role', true);

@@ -87,7 +87,12 @@ impl Side {
     pub(super) async fn tables(&mut self, publication: &str) -> Result<Vec<Table>, CopyError> {
         let sql = Table::all_sql(self.connection.server_version());
         let doing = "list the captured tables";
+        // A row filter can also run on a replica, whose major version may have other keywords.
+        self.batch_execute(doing, "SET quote_all_identifiers = on")
+            .await?;
         let rows = self.query(doing, &sql, &[&publication]).await?;
+        self.batch_execute(doing, "SET quote_all_identifiers = off")
+            .await?;
         Table::all(&rows).map_err(self.failed(doing))
     }
 

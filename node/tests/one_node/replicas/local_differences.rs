@@ -1,6 +1,6 @@
 //! DDL on a replica that has its own triggers, policies, roles or database name.
 
-use pgcapture_harness::Result;
+use pgcapture_harness::{Result, Server};
 
 use super::pair::{ADD, Pair};
 
@@ -31,6 +31,30 @@ async fn the_replicas_own_triggers_and_policies_are_kept_on_each_major() -> Resu
     assert_eq!(replica.value("SELECT sum(id) FROM audit").await?, "3");
     source.sql("ALTER TABLE t DROP tenant CASCADE").await?;
     pair.until("halted", "policy public.t.own").await
+}
+
+/// `json` is a keyword from PostgreSQL 17 on.
+#[tokio::test(flavor = "multi_thread")]
+async fn privileges_and_triggers_are_matched_although_only_the_replica_quotes_their_names()
+-> Result<()> {
+    let schema = r#"CREATE ROLE eve; CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE own (id int PRIMARY KEY);
+        ALTER TABLE own OWNER TO eve; CREATE TABLE "json" (id int PRIMARY KEY); GRANT SELECT ON "json" TO eve"#;
+    let pair = Pair::on(Server::setup(), Server::setup().newer(), schema, "").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    pair.follow("").await?;
+    let may_read = r#"SELECT has_table_privilege('pgcapture_as_eve', '"json"', 'SELECT')"#;
+    replica.until(may_read, "t").await?;
+
+    let trigger = r#"CREATE TRIGGER "json" BEFORE UPDATE ON done FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()"#;
+    source.sql(trigger).await?;
+    pair.until_applied().await?;
+    let enable = r#"ALTER TABLE done ENABLE ALWAYS TRIGGER "json""#;
+    replica.sql(enable).await?;
+    source.sql("ALTER TABLE done DISABLE TRIGGER USER").await?;
+    pair.until_applied().await?;
+    let state = "SELECT tgenabled FROM pg_trigger WHERE tgname = 'json'";
+    assert_eq!(replica.value(state).await?, "D");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -202,61 +202,6 @@ async fn a_trigger_stays_muted_if_its_table_is_renamed_right_after_a_cutover() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_that_are_keywords_only_on_the_newer_server_are_replicated() -> Result<()> {
-    let roles = "CREATE ROLE a; CREATE ROLE b";
-    let schema = "CREATE TABLE \"json\" (id int PRIMARY KEY, \"system_user\" text DEFAULT 'x'); \
-         CREATE TABLE child (PRIMARY KEY (id)) INHERITS (\"json\"); ALTER TABLE ONLY child ALTER \"system_user\" DROP DEFAULT; \
-         CREATE TABLE \"json_table\" (id int PRIMARY KEY); ALTER TABLE \"json_table\" OWNER TO a";
-    let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
-    harness.server.sql(roles).await?;
-    new.sql(roles).await?;
-    harness.captures(schema, "").await?;
-    harness.node.run("upgrade start shop --to $NEW").await?;
-    for statement in [
-        "REASSIGN OWNED BY a TO b",
-        "CREATE TABLE made AS SELECT 1 AS \"system_user\"",
-        "ALTER TABLE made ADD PRIMARY KEY (\"system_user\")",
-    ] {
-        harness.server.sql(statement).await?;
-    }
-    let owner = "SELECT tableowner FROM pg_tables WHERE tablename = 'json_table'";
-    new.until(owner, "b").await?;
-    let created = "SELECT count(*) FROM pg_indexes WHERE tablename = 'made'";
-    new.until(created, "1").await?;
-    new.until("SELECT count(*) FROM made", "1").await
-}
-
-/// `system_user` is a keyword from PostgreSQL 16 on, and `json` from 17 on.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_switchover_handles_new_keywords_event_triggers_and_an_emptied_view() -> Result<()> {
-    let schema = "CREATE ROLE \"system_user\"; CREATE TABLE \"json\" (id int PRIMARY KEY, version int); \
-         CREATE FUNCTION bump() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.version = NEW.version + 1; RETURN NEW; END'; \
-         CREATE TRIGGER bump BEFORE INSERT ON \"json\" FOR EACH ROW EXECUTE FUNCTION bump(); \
-         ALTER TABLE \"json\" ENABLE ALWAYS TRIGGER bump; \
-         CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END'; \
-         CREATE EVENT TRIGGER audit ON sql_drop EXECUTE FUNCTION audit(); ALTER EVENT TRIGGER audit ENABLE ALWAYS; \
-         SET app.region = 'eu'; CREATE MATERIALIZED VIEW v AS SELECT 1 AS n WHERE current_setting('app.region', true) = 'eu'";
-    let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
-    harness.captures(schema, "").await?;
-    let commands = format!(
-        "upgrade start shop --to $NEW --copy-roles
-         upgrade cutover shop {LONG_DOWNTIME} # has rows in the source, but none after its refresh"
-    );
-    harness.node.run(&commands).await?;
-    new.sql("INSERT INTO \"json\" VALUES (1, 0)").await?;
-    let old = &harness.server;
-    old.until("SELECT count(*) FROM \"json\"", "1").await?;
-    assert_eq!(old.value("SELECT version FROM \"json\"").await?, "1");
-    let recorded = "SELECT concat(count(*), count(DISTINCT xmin::text)) FROM pgcapture.hooks WHERE is_of_source";
-    assert_eq!(
-        old.value(recorded).await?,
-        "21",
-        "two hooks in one transaction"
-    );
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_detached_partition_has_the_same_foreign_keys_on_each_major() -> Result<()> {
     let schema = "CREATE TABLE referenced (id int PRIMARY KEY) PARTITION BY RANGE (id); \
          CREATE TABLE low PARTITION OF referenced FOR VALUES FROM (0) TO (10); CREATE TABLE plain (id int PRIMARY KEY); \
