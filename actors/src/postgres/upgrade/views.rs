@@ -28,6 +28,16 @@ pub struct FailedRefresh {
     pub has_rows: bool,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ViewSize {
+    /// Also a view that does not exist.
+    Unpopulated,
+    Empty,
+    Filled,
+    /// Another transaction has locked the view, usually to refresh it.
+    Locked,
+}
+
 impl Database {
     pub async fn view_files(&mut self) -> Result<ViewFiles, PgError> {
         let sql = format!(
@@ -74,34 +84,46 @@ impl Database {
         Ok(failed)
     }
 
-    /// Returns the populated views that are empty here and not in `source`. Their queries may depend on the session that refreshes them.
+    /// Returns a warning for each populated view that is empty here, but may not be in `source`. Its query
+    /// may depend on the session that refreshes it.
     pub async fn emptied_views(
         &mut self,
         source: &mut Self,
         views: &Refreshes,
     ) -> Result<Vec<String>, PgError> {
-        let mut emptied = Vec::new();
-        for view in views.views.iter().filter(|it| it.is_populated) {
-            if self.has_pages(&view.name).await? == Some(false)
-                && source.has_pages(&view.name).await? == Some(true)
-            {
-                emptied.push(view.name.clone());
+        let mut warnings = Vec::new();
+        for MaterializedView { name, .. } in views.views.iter().filter(|it| it.is_populated) {
+            if self.view_size(name).await? != ViewSize::Empty {
+                continue;
             }
+            let finding = match source.view_size(name).await? {
+                ViewSize::Filled => "has rows in the source, but none after its refresh",
+                ViewSize::Locked => "has no rows after its refresh, and is locked in the source",
+                ViewSize::Empty | ViewSize::Unpopulated => continue,
+            };
+            warnings.push(format!(
+                "materialized view {name} {finding}; if it reads a setting of a role or a session, \
+                 refresh it from such a session after the switchover"
+            ));
         }
-        Ok(emptied)
+        Ok(warnings)
     }
 
-    /// Returns whether a materialized view has data pages, or `None` if it is missing, unpopulated or
-    /// being refreshed. Checks the size, because querying the view could run its owner's code.
-    async fn has_pages(&mut self, view: &str) -> Result<Option<bool>, PgError> {
+    /// Checks the size, because querying the view could run its owner's code.
+    async fn view_size(&mut self, view: &str) -> Result<ViewSize, PgError> {
         let sql = format!(
             "SET LOCAL lock_timeout = 50; SELECT pg_relation_size(oid) > 0 FROM pg_class WHERE oid = to_regclass({}) AND relispopulated",
             quote_literal(view)
         );
-        match self.connection.simple_query(&sql).await {
-            Err(error) if error.is_lock_conflict() => Ok(None),
-            rows => rows?.first().map_or(Ok(None), Row::value),
-        }
+        let rows = match self.connection.simple_query(&sql).await {
+            Err(error) if error.is_lock_conflict() => return Ok(ViewSize::Locked),
+            rows => rows?,
+        };
+        Ok(match rows.first().map_or(Ok(None), Row::value)? {
+            Some(true) => ViewSize::Filled,
+            Some(false) => ViewSize::Empty,
+            None => ViewSize::Unpopulated,
+        })
     }
 
     async fn refresh_view(&mut self, views: &Refreshes, view: &str) -> Result<Outcome, PgError> {

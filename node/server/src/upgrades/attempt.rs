@@ -242,11 +242,8 @@ impl Run {
             }
             warn(&failed.text);
         }
-        for view in to.emptied_views(from, &views).await? {
-            warn(&format!(
-                "materialized view {view} has rows in the source, but none after its refresh; if it reads a setting of a role or \
-                 a session, refresh it from such a session after the switchover"
-            ));
+        for warning in to.emptied_views(from, &views).await? {
+            warn(&warning);
         }
         Ok(())
     }
