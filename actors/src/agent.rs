@@ -26,6 +26,7 @@ mod confirmer;
 mod slot_watch;
 
 mod ddl_maintenance;
+mod keyless_tables;
 mod table_poller;
 mod table_warnings;
 

@@ -30,6 +30,7 @@ pub mod former_sessions;
 mod former_source;
 mod guard;
 pub mod history;
+pub(crate) mod identity;
 pub mod lock_waits;
 pub(crate) mod old_rows;
 mod parameter;

@@ -29,6 +29,7 @@ use tracing::{debug, info};
 use super::{
     ddl_maintenance,
     host::CaptureSpec,
+    keyless_tables::identify_rows,
     partition_watch::attached_with_rows,
     parts::PipelineParts,
     probes::ServerProbe,
@@ -150,11 +151,15 @@ impl TablePoller {
         let Some((coverage, mut outcome)) = self.find(&mut connection, wanted, ddl).await? else {
             return Ok(true);
         };
+        // Event triggers do this in the statement that drops the key. The Go extension would record our statement for replicas.
+        let is_identified = ddl.recorder != DdlRecorder::Disabled
+            || identify_rows(&self.parts, &mut connection, &outcome.keyless).await?;
+        let is_maintained = is_ddl_maintained && is_identified;
         if outcome.add.is_empty() {
             let is_mirrored = self.mirror(&mut connection).await?;
             self.report(&mut connection, wanted, ddl, &coverage, &outcome)
                 .await?;
-            return Ok(is_mirrored && is_ddl_maintained);
+            return Ok(is_mirrored && is_maintained);
         }
         let add = std::mem::take(&mut outcome.add);
         for tables in add.chunks(ADDED_MAX) {
@@ -167,7 +172,7 @@ impl TablePoller {
         };
         self.report(&mut connection, wanted, ddl, &coverage, &outcome)
             .await?;
-        Ok(outcome.add.is_empty() && is_mirrored && is_ddl_maintained)
+        Ok(outcome.add.is_empty() && is_mirrored && is_maintained)
     }
 
     /// For a pglogical slot, makes the replication set match the publication and warns about tables

@@ -1,10 +1,13 @@
 //! pgcapture is transparent to the application: a statement that works without it also works with
 //! it, and waits for no additional locks.
 
-use pgcapture_harness::{CommandOutput, Harness, Result, Server, Session, Stop};
+use pgcapture_harness::{CommandOutput, Harness, Node, Result, Server, Session, Stop};
 use tokio::process::Command;
 
-use crate::support::setups::{captured_with, with_tables};
+use crate::{
+    PROGRAM,
+    support::setups::{captured_with, with_tables},
+};
 
 /// The event triggers that `source add` installed at commit 8040bd3d.
 const RELEASED_TRIGGERS: &str = include_str!("../../fixtures/released/event-triggers-8040bd3d.sql");
@@ -222,6 +225,47 @@ async fn statements_of_a_dropped_role_keep_their_outcome() -> Result<()> {
     assert!(denied.contains("permission denied"), "{denied}");
     assert!(!server.log().contains("WARNING:"), "{}", server.log());
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_event_triggers_the_node_makes_a_table_writable_that_has_lost_its_key() -> Result<()>
+{
+    let tables = r#"CREATE TABLE "it's" (id int PRIMARY KEY); INSERT INTO "it's" VALUES (1)"#;
+    let Harness { server, node, .. } = &captured_with(tables, "--ddl off").await?;
+    node.run("source pause shop").await?;
+    let sessions = "SELECT count(*) FROM pg_replication_slots WHERE active";
+    server.until(sessions, "0").await?;
+    let drop_key = r#"ALTER TABLE "it's" DROP CONSTRAINT "it's_pkey""#;
+    server.sql(drop_key).await?;
+    // The end of a reader changes no catalog, so only the node's own retry can alter the table.
+    let reader = server.session("postgres").await?;
+    reader.sql(r#"BEGIN; TABLE "it's""#).await?;
+    node.run("source resume shop").await?;
+    let is_warned = |it: &serde_json::Value| it["warnings"].to_string().contains("PGC-S19");
+    node.until("source show shop", is_warned).await?;
+    reader.sql("COMMIT").await?;
+    node.until("source show shop", |it| !is_warned(it)).await?;
+    server.sql(r#"UPDATE "it's" SET id = 2"#).await?;
+    let event = "cluster events # has lost its key … REPLICA IDENTITY FULL";
+    node.run(event).await.map(drop)
+}
+
+/// `REPLICA IDENTITY FULL` would conflict with the column list even after the table has a key again.
+#[tokio::test(flavor = "multi_thread")]
+async fn without_event_triggers_a_table_with_a_column_list_keeps_its_identity() -> Result<()> {
+    let Some(server) = Server::setup().with_major(15..)? else {
+        return Ok(());
+    };
+    let harness = Harness::with(server.start().await?, Node::setup(PROGRAM).start().await?)?;
+    let tables = "CREATE TABLE listed (id int PRIMARY KEY, n int); CREATE PUBLICATION other FOR TABLE listed (id); \
+         CREATE TABLE plain (id int PRIMARY KEY)";
+    harness.captures(tables, "--ddl off").await?;
+    let drop_keys = "ALTER TABLE listed DROP CONSTRAINT listed_pkey; ALTER TABLE plain DROP CONSTRAINT plain_pkey";
+    harness.server.sql(drop_keys).await?;
+    let full = "SELECT string_agg(relname, ' ') FROM pg_class WHERE relreplident = 'f'";
+    harness.server.until(full, "plain").await?;
+    let rekey = "ALTER TABLE listed ADD PRIMARY KEY (id); UPDATE listed SET n = 1";
+    harness.server.sql(rekey).await.map(drop)
 }
 
 /// The rollback changes no catalog, so only the node's own retry can publish the table.

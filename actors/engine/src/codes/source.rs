@@ -301,7 +301,9 @@ pub const IDENTITY_MISSING: ErrorCode = ErrorCode {
     text: "If a table without a usable replica identity is in a publication that publishes UPDATE and \
            DELETE, the application's own UPDATE and DELETE statements fail. Such a table is therefore \
            never added. On PostgreSQL 18 and later, these statements also fail if the identity is the full \
-           row and a generated column is not published.",
+           row and a generated column is not published. If a published table loses its key, the event \
+           triggers give it REPLICA IDENTITY FULL. Without them, the node does so within seconds, with the \
+           exceptions in docs/ddl.md.",
     next: "Add a primary key, exclude the table, or run: ALTER TABLE … REPLICA IDENTITY FULL; On PostgreSQL \
            18, a table with generated columns needs a key as its identity.",
 };

@@ -20,8 +20,8 @@ use std::{
 use crate::{
     dump::TableName,
     tables::coverage::{
-        Changes, Coverage, Missing, MissingReason, Publication, Table, TableKind, TableSpec,
-        quote_ident, sql_name,
+        Changes, Coverage, Generated, IdentitySetting, Missing, MissingReason, Publication, Table,
+        TableKind, TableSpec, quote_ident, sql_name,
     },
 };
 
@@ -100,6 +100,8 @@ pub struct Outcome {
     pub missing: Vec<Missing>,
     /// Tables that the event triggers have removed from the publication for `SET UNLOGGED`.
     pub made_unlogged: BTreeSet<TableName>,
+    /// Published tables that reject UPDATE and DELETE until they get `REPLICA IDENTITY FULL`.
+    pub keyless: Vec<TableName>,
     /// Changes that the publication omits unexpectedly.
     pub partial: Partial,
     /// The statement that restores `publish_via_partition_root` to its value at the first poll, if
@@ -186,6 +188,7 @@ impl TableWatch {
             new_partitions,
             missing,
             made_unlogged: made_unlogged(found),
+            keyless: keyless(found),
             partial: if is_meant {
                 Partial::default()
             } else {
@@ -369,6 +372,26 @@ fn unpublished_parents(found: &PublicationSnapshot<'_>) -> BTreeSet<u32> {
         .filter(|it| !found.publication.holds(it))
         .map(|it| it.oid)
         .collect()
+}
+
+/// Omits partitions, whose old rows PostgreSQL sends according to their root's identity. Also omits tables with generated
+/// columns, which PostgreSQL 18 rejects even with `REPLICA IDENTITY FULL`, and tables whose owner has chosen `NOTHING`.
+fn keyless(found: &PublicationSnapshot<'_>) -> Vec<TableName> {
+    let captured = found.coverage.captured.iter();
+    let blocked = captured.flat_map(|it| &it.write_blocked);
+    let blocked: BTreeSet<_> = blocked.map(|(name, _)| name).collect();
+    let is_fixable = |table: &&Table| {
+        found.is_ours
+            && (found.publication.updates || found.publication.deletes)
+            && table.identity.setting != IdentitySetting::Nothing
+            && found.publication.members.contains(&table.oid)
+            && blocked.contains(&table.name)
+            && table.parent.is_none()
+            && table.identity.generated == Generated::None
+            && table.foreign_owner.is_none()
+    };
+    let tables = found.tables.iter().filter(is_fixable);
+    tables.map(|it| it.name.clone()).collect()
 }
 
 fn made_unlogged(found: &PublicationSnapshot<'_>) -> BTreeSet<TableName> {

@@ -243,7 +243,10 @@ impl SourcePlan {
                 publish_ddl(&definition.publication)
             )
         };
-        let text = format!("DDL is not captured: {rejection}");
+        let mut text = format!("DDL is not captured: {rejection}");
+        if now.recorder != DdlRecorder::Triggers {
+            text += "; without event triggers, a migration that drops a captured table's key or makes the table unlogged can fail";
+        }
         let check = Check::with_code(severity, &source::DDL_MISSING, text).next(next);
         self.checks.push(check);
     }

@@ -187,6 +187,22 @@ fn a_table_is_captured_once_it_has_a_key_and_not_when_it_is_refused() {
 }
 
 #[test]
+fn only_plain_tables_of_our_publication_get_a_full_identity() {
+    let mut harness = Fixture::new(&[(10, "a"), (11, "keyed"), (12, "generated"), (13, "foreign")]);
+    harness.make(60, "unpublished");
+    for oid in [10, 12, 13, 60] {
+        harness.table(oid).identity = Identity::default();
+    }
+    harness.table(12).identity.generated = Generated::Stored;
+    harness.table(13).foreign_owner = Some("other".to_owned());
+    assert_eq!(harness.poll().keyless, names(&["a"]));
+    harness.table(11).identity.setting = IdentitySetting::Nothing;
+    assert_eq!(harness.poll().keyless, names(&["a"]));
+    harness.is_ours = false;
+    assert_eq!(harness.poll().keyless, []);
+}
+
+#[test]
 fn an_administrators_publication_is_watched_and_never_changed() {
     let mut harness = Fixture::curated(&[(10, "orders"), (11, "users")]);
     harness.make(60, "salaries");
