@@ -69,6 +69,8 @@ pub struct Verifier<'a> {
     pub publication: String,
     /// The tables that the source should capture.
     pub table_spec: TableSpec,
+    /// Whether the replica also needs the tables that `table_spec` does not select.
+    pub needs_all_tables: bool,
     /// Whether the replica has the source's whole schema.
     pub is_whole: bool,
     /// The tables that the replica holds. Empty means all.
@@ -166,6 +168,9 @@ impl Verifier<'_> {
             true => pair.uncaptured(&self.publication, &self.table_spec).await?,
             false => Vec::new(),
         };
+        if self.options.reports_uncaptured && self.needs_all_tables {
+            uncaptured.extend(pair.unselected(&self.publication, &self.table_spec).await?);
+        }
         uncaptured.retain(|report| self.is_wanted(&report.name));
         let mut tables = pair.tables(&self.publication).await?;
         // The uncaptured list can include a table that was published after the snapshot.

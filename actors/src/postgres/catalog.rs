@@ -58,6 +58,7 @@ pub use self::{
         current_names, filtered_tables, full_identity_keys, generated_keys, mismatched_identities,
         publication, published_ancestor, published_generated_columns, published_names,
         published_tables, tables_fingerprint, unfinished_detaches, unlisted_columns,
+        unselected_tables,
     },
     types::{TypeLayout, columns_without_binary, object_names, user_types},
     waits::{

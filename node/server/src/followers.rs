@@ -23,8 +23,10 @@ use pgcapture_actors::{agent::Diagnostic, consensus::Consensus, cursors::CursorS
 use pgcapture_cluster::routes::Routes;
 use pgcapture_config::config::Config;
 use pgcapture_engine::{
+    apply::upgrade::listed,
     cluster::{Follower, State},
-    codes::apply::UNVERIFIED,
+    codes::{apply::UNVERIFIED, upgrade::LEFT_BEHIND},
+    dump::TableName,
 };
 
 use self::status::Running;
@@ -111,7 +113,8 @@ impl Followers {
             Some(status) if status.state == FollowerState::Following => FollowerStatus {
                 diagnostic: status
                     .diagnostic
-                    .or_else(|| unverified(&state, &follower.name)),
+                    .or_else(|| unverified(&state, &follower.name))
+                    .or_else(|| left_behind(&current?.unselected.borrow(), &follower.source)),
                 ..status
             },
             Some(status) => status,
@@ -119,6 +122,20 @@ impl Followers {
             None => FollowerStatus::default(),
         }
     }
+}
+
+fn left_behind(tables: &[TableName], source: &str) -> Option<Diagnostic> {
+    let names = Vec::from_iter(tables.iter().map(ToString::to_string));
+    (!names.is_empty()).then(|| Diagnostic {
+        next: LEFT_BEHIND.next.replace("SOURCE", source),
+        ..diagnostic(
+            &LEFT_BEHIND,
+            format!(
+                "it lacks the rows of tables that are not captured: {}",
+                listed(&names)
+            ),
+        )
+    })
 }
 
 fn unverified(state: &State, replica: &str) -> Option<Diagnostic> {

@@ -28,7 +28,7 @@ use std::collections::BTreeSet;
 
 pub use self::{
     change::{Changes, changes, create_publication, create_publication_for_all},
-    evaluate::{OWN_SCHEMA, evaluate},
+    evaluate::{OWN_SCHEMA, evaluate, unselected},
 };
 use crate::{dump::TableName, tables::pattern::TablePattern};
 

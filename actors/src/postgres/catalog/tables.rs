@@ -3,12 +3,15 @@
 //! Thousands of tables may be polled every few seconds, so they are compared only when their
 //! fingerprint changes.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use pgcapture_engine::{
     dump::TableName,
     lsn::Lsn,
-    tables::coverage::{Generated, Identity, IdentitySetting, Key, Publication, Table, TableKind},
+    tables::coverage::{
+        Generated, Identity, IdentitySetting, Key, Publication, Table, TableKind, TableSpec,
+        unselected,
+    },
 };
 
 use super::{
@@ -148,6 +151,28 @@ pub async fn published_tables(
     let rows = connection.query(TABLES, &[]).await?;
     let tables = rows.iter().map(|row| table(row, minds_generated));
     Ok((found, tables.collect::<Result<_, _>>()?))
+}
+
+/// Returns the tables whose rows `pg_dump` includes, but that `spec` does not select and the publication lacks. Takes
+/// no table lock.
+pub async fn unselected_tables(
+    connection: &mut Connection,
+    publication: &str,
+    spec: &TableSpec,
+) -> Result<Vec<TableName>, PgError> {
+    let (Some(publication), tables) = published_tables(connection, publication).await? else {
+        return Ok(Vec::new());
+    };
+    let not_dumped = "SELECT objid FROM pg_depend JOIN pg_extension e ON e.oid = refobjid \
+         WHERE classid = 'pg_class'::regclass AND refclassid = e.tableoid AND deptype = 'e' \
+         AND objid <> ALL (coalesce(extconfig, '{}'))";
+    let not_dumped: Vec<u32> = connection.query_column(not_dumped, &[]).await?;
+    let not_dumped = HashSet::<u32>::from_iter(not_dumped);
+    let found = unselected(&publication, spec, &tables).into_iter();
+    let found = found.filter(|it| !not_dumped.contains(&it.oid));
+    let mut names = Vec::from_iter(found.map(|it| it.name.clone()));
+    names.sort();
+    Ok(names)
 }
 
 /// Returns the user tables of a publication, under the names that consumers see.

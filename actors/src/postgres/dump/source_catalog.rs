@@ -7,12 +7,15 @@
 //! hold it), the source's OID of each type (kind `type`), and the source's incarnation at that time
 //! (kind `incarnation`), because a switchover changes those OIDs.
 
-use pgcapture_engine::tables::pattern::TablePattern;
+use pgcapture_engine::{
+    dump::TableName,
+    tables::{coverage::TableSpec, pattern::TablePattern},
+};
 
 use crate::postgres::{
     Config, Connection, PgError, Replication, Row,
     apply::readers::grant_to_owner_sql,
-    catalog::{publication_tables, tables_fingerprint},
+    catalog::{publication_tables, tables_fingerprint, unselected_tables},
     ddl::{DdlRecorder, ddl_capture},
     event_triggers::create_missing_sql,
     lock_waits::SHORT_WAITS,
@@ -54,6 +57,15 @@ impl SourceCatalog {
     pub async fn captures_ddl(&mut self, publication: &str) -> Result<bool, PgError> {
         let capture = ddl_capture(&mut self.source, publication).await?;
         Ok(capture.captured_by() != DdlRecorder::Disabled)
+    }
+
+    /// See [`unselected_tables`].
+    pub async fn unselected_tables(
+        &mut self,
+        publication: &str,
+        spec: &TableSpec,
+    ) -> Result<Vec<TableName>, PgError> {
+        unselected_tables(&mut self.source, publication, spec).await
     }
 
     /// Updates the replica's copy if the source's catalog has changed. The replica holds the tables

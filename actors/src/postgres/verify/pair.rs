@@ -142,6 +142,21 @@ impl Pair {
             .collect())
     }
 
+    /// Reports the tables that neither `spec` nor the publication includes.
+    pub(crate) async fn unselected(
+        &mut self,
+        publication: &str,
+        spec: &TableSpec,
+    ) -> Result<Vec<TableReport>, CopyError> {
+        let failed = self.source.failed("list the tables");
+        let found =
+            catalog::unselected_tables(&mut self.source.connection, publication, spec).await;
+        let found = found.map_err(failed)?.into_iter();
+        Ok(found
+            .map(|it| TableReport::unselected(it, self.at))
+            .collect())
+    }
+
     /// Compares the definitions of `tables`, or the whole schemas if it is `None`. The inner error
     /// is one that a concurrent schema change can cause.
     pub(crate) async fn compare_schemas(

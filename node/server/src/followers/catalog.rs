@@ -1,13 +1,20 @@
-//! Polls the source's catalog for a logical replica: syncs the data that dumps need into the replica, and notices periods without
-//! DDL capture. A failure here does not affect applying changes.
+//! Polls the source's catalog for a logical replica: syncs the data that dumps need into the replica, notices periods without
+//! DDL capture, and finds the tables that an upgrade would leave behind. A failure here does not affect applying changes.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use pgcapture_actors::postgres::dump::SourceCatalog;
+use pgcapture_actors::{consensus::Consensus, postgres::dump::SourceCatalog};
 use pgcapture_engine::{
-    backoff::Backoff, cluster::Follower, codes::dump_source::REPLICA_UNREACHABLE,
+    backoff::Backoff,
+    cluster::{Follower, Source},
+    codes::dump_source::REPLICA_UNREACHABLE,
+    dump::TableName,
+    tables::coverage::TableSpec,
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
 
 use super::spec::patterns;
 use crate::{
@@ -26,60 +33,98 @@ const PAUSE_FACTOR: u32 = 20;
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 const BACKOFF: Backoff = Backoff::new(POLL_INTERVAL, POLL_INTERVAL);
 
-/// Syncs the catalog until the future is dropped.
-pub(super) async fn sync(follower: Follower, sources: Arc<Sources>, secrets: Secrets) {
-    let mut reported = String::new();
-    let report = |error: SourceError| {
-        let (replica, code, error) = (&follower.name, error.error_code().code, error.to_string());
-        if error != reported {
-            tracing::warn!(
-                replica,
-                code,
-                error,
-                "cannot sync the source catalog to the replica; dumps from the replica do not see new tables \
-                 and types for now"
-            );
-            reported = error;
-        }
-    };
-    let poll = || poll_until_error(&follower, &sources, &secrets);
-    match retry(BACKOFF, poll, report).await {}
+pub(super) struct CatalogPoller {
+    pub(super) follower: Follower,
+    pub(super) consensus: Arc<dyn Consensus>,
+    pub(super) sources: Arc<Sources>,
+    pub(super) secrets: Secrets,
+    /// The tables that the replica's upgrade needs, but that the source does not select.
+    pub(super) unselected: watch::Sender<Vec<TableName>>,
 }
 
-async fn poll_until_error(
-    follower: &Follower,
-    sources: &Sources,
-    secrets: &Secrets,
-) -> Result<Infallible, SourceError> {
-    let replica = secrets.connection_of(follower)?;
-    let held = patterns(follower);
-    loop {
-        let polled = sources.with_incarnation(&follower.source)?;
-        let (source, incarnation) = &polled;
-        let mut catalog =
-            SourceCatalog::open(&sources.connection_of(source)?, *incarnation).await?;
-        while sources.with_incarnation(&follower.source)? == polled {
-            let started = Instant::now();
-            let poll = async {
-                let is_captured = catalog.captures_ddl(&source.publication).await?;
-                // Discard the result if the source has changed: after a switchover it may describe the other database.
-                if sources.get(&follower.source)? == *source {
-                    sources
-                        .observe_ddl_capture(&follower.name, is_captured)
-                        .await?;
-                }
-                Ok::<_, SourceError>(catalog.sync(&replica, &source.publication, &held).await?)
-            };
-            let synced = timeout(POLL_TIMEOUT, Box::pin(poll)).await;
-            let synced = synced.map_err(|_elapsed| SourceError::Postgres {
-                error_code: &REPLICA_UNREACHABLE,
-                text: format!("the source or the replica did not respond within {POLL_TIMEOUT:?}"),
-            })?;
-            let pause = match synced? {
-                true => (started.elapsed() * PAUSE_FACTOR).clamp(POLL_INTERVAL, POLL_TIMEOUT),
-                false => INITIAL_POLL_INTERVAL,
-            };
-            sleep(pause).await;
+impl CatalogPoller {
+    /// Polls until the future is dropped.
+    pub(super) async fn run(self) {
+        let mut reported = String::new();
+        let report = |error: SourceError| {
+            let (replica, code, error) = (
+                &self.follower.name,
+                error.error_code().code,
+                error.to_string(),
+            );
+            if error != reported {
+                tracing::warn!(
+                    replica,
+                    code,
+                    error,
+                    "cannot sync the source catalog to the replica; dumps from the replica do not see new tables \
+                     and types for now"
+                );
+                reported = error;
+            }
+        };
+        match retry(BACKOFF, || self.poll_until_error(), report).await {}
+    }
+
+    async fn poll_until_error(&self) -> Result<Infallible, SourceError> {
+        let Self {
+            follower, sources, ..
+        } = self;
+        let replica = self.secrets.connection_of(follower)?;
+        let held = patterns(follower);
+        loop {
+            let polled = sources.with_incarnation(&follower.source)?;
+            let (source, incarnation) = &polled;
+            let mut catalog =
+                SourceCatalog::open(&sources.connection_of(source)?, *incarnation).await?;
+            while sources.with_incarnation(&follower.source)? == polled {
+                let started = Instant::now();
+                let poll = async {
+                    let is_captured = catalog.captures_ddl(&source.publication).await?;
+                    // Discard the result if the source has changed: after a switchover it may describe the other database.
+                    if sources.get(&follower.source)? == *source {
+                        sources
+                            .observe_ddl_capture(&follower.name, is_captured)
+                            .await?;
+                    }
+                    self.find_unselected(&mut catalog, source).await?;
+                    Ok::<_, SourceError>(catalog.sync(&replica, &source.publication, &held).await?)
+                };
+                let synced = timeout(POLL_TIMEOUT, Box::pin(poll)).await;
+                let synced = synced.map_err(|_elapsed| SourceError::Postgres {
+                    error_code: &REPLICA_UNREACHABLE,
+                    text: format!(
+                        "the source or the replica did not respond within {POLL_TIMEOUT:?}"
+                    ),
+                })?;
+                let pause = match synced? {
+                    true => (started.elapsed() * PAUSE_FACTOR).clamp(POLL_INTERVAL, POLL_TIMEOUT),
+                    false => INITIAL_POLL_INTERVAL,
+                };
+                sleep(pause).await;
+            }
         }
+    }
+
+    async fn find_unselected(
+        &self,
+        catalog: &mut SourceCatalog,
+        source: &Source,
+    ) -> Result<(), SourceError> {
+        let is_needed = self
+            .consensus
+            .state()
+            .borrow()
+            .needs_all_tables(&self.follower);
+        let spec = TableSpec::new(&source.tables, &source.exclude);
+        self.unselected.send_replace(match is_needed {
+            true => {
+                catalog
+                    .unselected_tables(&source.publication, &spec)
+                    .await?
+            }
+            false => Vec::new(),
+        });
+        Ok(())
     }
 }

@@ -78,18 +78,22 @@ impl Followers {
             copy: copy_tx,
             gate: Default::default(),
         };
-        let notes = catalog::sync(
-            follower.clone(),
-            Arc::clone(&self.sources),
-            self.secrets.clone(),
-        );
+        let (unselected_tx, unselected) = watch::channel(Vec::new());
+        let poller = catalog::CatalogPoller {
+            follower: follower.clone(),
+            consensus: Arc::clone(&self.consensus),
+            sources: Arc::clone(&self.sources),
+            secrets: self.secrets.clone(),
+            unselected: unselected_tx,
+        };
         Running {
             follower: follower.clone(),
             status,
             copy,
+            unselected,
             gate: worker.gate.clone(),
             _task: spawn(TaskKind::Followers, &follower.name, worker.run()),
-            _catalog: spawn(TaskKind::Followers, &follower.name, notes),
+            _catalog: spawn(TaskKind::Followers, &follower.name, poller.run()),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pgcapture_actors::{agent::Diagnostic, log::gate::Gate, supervise::Task};
 use pgcapture_engine::{
-    apply::initial_copy::CopyProgress, checkpoint::Checkpoint, cluster::Follower,
+    apply::initial_copy::CopyProgress, checkpoint::Checkpoint, cluster::Follower, dump::TableName,
 };
 use tokio::sync::watch;
 
@@ -79,6 +79,8 @@ pub(crate) struct Running {
     pub(super) follower: Follower,
     pub(super) status: watch::Receiver<FollowerStatus>,
     pub(super) copy: watch::Receiver<CopyProgress>,
+    /// The tables that the replica's upgrade needs, but that the source does not select.
+    pub(super) unselected: watch::Receiver<Vec<TableName>>,
     pub(super) gate: Gate,
     pub(super) _task: Task<()>,
     pub(super) _catalog: Task<()>,

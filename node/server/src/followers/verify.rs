@@ -76,6 +76,7 @@ impl Followers {
             target: self.connection_of(&follower)?.with_owner(owner),
             publication: source.publication.clone(),
             table_spec: TableSpec::new(&source.tables, &source.exclude),
+            needs_all_tables: before.needs_all_tables(&follower),
             is_whole: follower.is_whole,
             held: patterns(&follower),
             id: follower.log_id(),

@@ -164,6 +164,30 @@ async fn a_constraint_that_rejects_rows_left_behind_does_not_delete_them() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_table_outside_the_sources_patterns_is_reported_until_it_is_captured() -> Result<()> {
+    let (harness, new) = upgrading("CREATE TABLE t (id int PRIMARY KEY)").await?;
+    let node = &harness.node;
+    let tenant = "CREATE SCHEMA tenant CREATE TABLE orders (id int PRIMARY KEY); INSERT INTO tenant.orders VALUES (1)";
+    harness.server.sql(tenant).await?;
+    let is_warned = |it: &serde_json::Value| it["trouble"].to_string().contains("tenant.orders");
+    node.until("replica show shop-upgrade", is_warned).await?;
+    node.run(
+        "cluster health # PGC-U03 … tenant.orders
+         replica verify shop-upgrade # 3: 1 uncaptured (tenant.orders)
+         upgrade start shop --to $NEW --partial
+         replica verify shop-upgrade # all equal",
+    )
+    .await?;
+    let is_silent = |it: &serde_json::Value| !is_warned(it);
+    node.until("replica show shop-upgrade", is_silent).await?;
+    node.run("source set shop --tables '*.*'\nupgrade start shop --to $NEW")
+        .await?;
+    new.until("TABLE tenant.orders", "1").await?;
+    let verify = "replica verify shop-upgrade # all equal";
+    node.run(verify).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_names_the_unlogged_tables_that_keep_outdated_rows() -> Result<()> {
     let schema = "CREATE TABLE t (id int PRIMARY KEY); \
          CREATE UNLOGGED TABLE cache AS SELECT 1 AS id; \

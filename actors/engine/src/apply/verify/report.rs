@@ -119,6 +119,18 @@ impl TableReport {
         })
     }
 
+    /// Reports a table that an upgrade needs, although the source does not select it.
+    #[must_use]
+    pub fn unselected(table: TableName, at: Lsn) -> Self {
+        let problem = "not captured: the source's --tables or --exclude omits it; capture it, or run \
+                       `upgrade start` with --partial to leave its rows behind";
+        Self {
+            result: VerifyResult::Uncaptured,
+            problem: Some(problem.to_owned()),
+            ..Self::new(table, at)
+        }
+    }
+
     /// Records a differing row.
     pub fn record(&mut self, difference: Difference, key: impl FnOnce() -> String) {
         *match difference {

@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     cluster::{
+        follower::Follower,
         rejection::Rejection,
         source_state::ForcedAdvance,
         state::{CommandResponse, State, changed},
@@ -29,6 +30,13 @@ impl State {
             .upgrade
             .as_ref();
         found.ok_or_else(|| UpgradeRejection::Unknown(source.to_owned()).into())
+    }
+
+    /// Returns whether a logical replica belongs to an upgrade that may leave no table behind.
+    #[must_use]
+    pub fn needs_all_tables(&self, replica: &Follower) -> bool {
+        let upgrade = self.upgrade(&replica.source);
+        upgrade.is_ok_and(|it| it.replica == replica.name && !it.is_partial)
     }
 
     #[must_use]

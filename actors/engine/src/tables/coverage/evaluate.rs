@@ -1,7 +1,7 @@
 //! Computes table coverage in one pass over the requested patterns, the catalog and the
 //! publication, from partition roots down to leaves.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, iter::successors};
 
 use super::{
     Captured, Coverage, Missing, MissingReason, Publication, Split, SplitReason, Table, TableKind,
@@ -37,6 +37,25 @@ pub fn evaluate(publication: Option<&Publication>, spec: &TableSpec, tables: &[T
     found.missing.sort_by(|a, b| a.table.cmp(&b.table));
     found.unrequested.sort();
     found
+}
+
+/// Returns the tables with rows of their own that are neither selected nor published. Omits unlogged tables, which no
+/// publication can have.
+#[must_use]
+pub fn unselected<'a>(
+    publication: &Publication,
+    spec: &TableSpec,
+    tables: &'a [Table],
+) -> Vec<&'a Table> {
+    let judge = Evaluator::new(Some(publication), spec, tables);
+    let is_unselected = |table: &&Table| {
+        table.kind == TableKind::Ordinary
+            && table.is_logged
+            && !is_own(table)
+            && judge.inherited_selection(table) != Selection::Yes
+            && !successors(Some(*table), |it| judge.parent(it)).any(|it| publication.holds(it))
+    };
+    tables.iter().filter(is_unselected).collect()
 }
 
 fn is_own(table: &Table) -> bool {

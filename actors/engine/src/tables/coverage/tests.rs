@@ -364,3 +364,23 @@ fn publication_changes_are_the_difference_between_members_and_selection() {
         ]
     );
 }
+
+#[test]
+fn a_table_is_unselected_only_if_its_rows_are_neither_requested_nor_published() {
+    let unlogged = Table {
+        is_logged: false,
+        ..table(7, "unlogged")
+    };
+    let tables = [
+        table(1, "wanted"),
+        table(2, "wanted_but_excluded"),
+        partitioned(3, "published"),
+        under(3, table(4, "published_part")),
+        partitioned(5, "other"),
+        under(5, table(6, "other_part")),
+        unlogged,
+    ];
+    let spec = spec(&["public.wanted*"], &["public.*excluded"]);
+    let found = unselected(&publication(&[3]), &spec, &tables);
+    assert_eq!(Vec::from_iter(found.iter().map(|it| it.oid)), [2, 6]);
+}
