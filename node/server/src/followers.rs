@@ -114,7 +114,7 @@ impl Followers {
                 diagnostic: status
                     .diagnostic
                     .or_else(|| unverified(&state, &follower.name))
-                    .or_else(|| left_behind(&current?.unselected.borrow(), &follower.source)),
+                    .or_else(|| left_behind(&current?.uncaptured.borrow(), &follower.source)),
                 ..status
             },
             Some(status) => status,

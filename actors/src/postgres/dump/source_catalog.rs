@@ -59,13 +59,13 @@ impl SourceCatalog {
         Ok(capture.captured_by() != DdlRecorder::Disabled)
     }
 
-    /// See [`unselected_tables`].
-    pub async fn unselected_tables(
+    /// Returns the tables whose rows an upgrade needs, but that the publication lacks.
+    pub async fn uncaptured_tables(
         &mut self,
         publication: &str,
-        spec: &TableSpec,
     ) -> Result<Vec<TableName>, PgError> {
-        unselected_tables(&mut self.source, publication, spec).await
+        let no_selection = TableSpec::default();
+        unselected_tables(&mut self.source, publication, &no_selection).await
     }
 
     /// Updates the replica's copy if the source's catalog has changed. The replica holds the tables

@@ -48,6 +48,12 @@ facts (place, topic, name, value, new_role, setting, statement) AS (
     -- them.
     UNION ALL SELECT 3, 'role', format('admin option of %s in %s', role, roleid::regrole), '', NULL, NULL, NULL
         FROM roles JOIN memberships ON member = roles.oid AND admin_option
+    -- Before 16 a membership inherits if its role does. From 16 on, ALTER ROLE no longer changes existing memberships.
+    UNION ALL SELECT 3, 'role', format('%s FALSE of %s in %s', option, role, roleid::regrole), '', NULL, NULL, NULL
+        FROM roles JOIN memberships m ON member = roles.oid,
+        LATERAL (VALUES ('INHERIT', coalesce((to_jsonb(m)->>'inherit_option')::boolean, rolinherit)),
+            ('SET', coalesce((to_jsonb(m)->>'set_option')::boolean, true))) a (option, is_on)
+        GROUP BY option, role, roleid HAVING NOT bool_or(is_on)
     UNION ALL SELECT 4, 'role', format('%s on parameter %s for %s', privilege_type, parname, role), '', NULL, NULL,
         CASE WHEN major >= 15 THEN concat('GRANT ', privilege_type, ' ON PARAMETER ', quote_ident(parname), ' TO ', role,
             CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END) END

@@ -21,6 +21,7 @@ pub(crate) fn advice(view: &VerificationView) -> String {
     let mut fixes = Vec::new();
     if any("uncaptured") {
         fixes.push("capture the uncaptured tables, or exclude them with `pgcapture source set NAME --exclude TABLE`");
+        fixes.push("in an upgrade, run `upgrade start` with --replica-identity-full for tables without a key, or with --partial for excluded ones");
     }
     if view.schema.as_ref().is_some_and(|schema| schema.count > 0) {
         fixes.push("change the replica's schema to match the source's");

@@ -9,7 +9,6 @@ use pgcapture_engine::{
     cluster::{Follower, Source},
     codes::dump_source::REPLICA_UNREACHABLE,
     dump::TableName,
-    tables::coverage::TableSpec,
 };
 use tokio::{
     sync::watch,
@@ -38,8 +37,8 @@ pub(super) struct CatalogPoller {
     pub(super) consensus: Arc<dyn Consensus>,
     pub(super) sources: Arc<Sources>,
     pub(super) secrets: Secrets,
-    /// The tables that the replica's upgrade needs, but that the source does not select.
-    pub(super) unselected: watch::Sender<Vec<TableName>>,
+    /// The tables that the replica's upgrade needs, but that the source does not capture.
+    pub(super) uncaptured: watch::Sender<Vec<TableName>>,
 }
 
 impl CatalogPoller {
@@ -87,7 +86,7 @@ impl CatalogPoller {
                             .observe_ddl_capture(&follower.name, is_captured)
                             .await?;
                     }
-                    self.find_unselected(&mut catalog, source).await?;
+                    self.find_uncaptured(&mut catalog, source).await?;
                     Ok::<_, SourceError>(catalog.sync(&replica, &source.publication, &held).await?)
                 };
                 let synced = timeout(POLL_TIMEOUT, Box::pin(poll)).await;
@@ -106,7 +105,7 @@ impl CatalogPoller {
         }
     }
 
-    async fn find_unselected(
+    async fn find_uncaptured(
         &self,
         catalog: &mut SourceCatalog,
         source: &Source,
@@ -116,13 +115,8 @@ impl CatalogPoller {
             .state()
             .borrow()
             .needs_all_tables(&self.follower);
-        let spec = TableSpec::new(&source.tables, &source.exclude);
-        self.unselected.send_replace(match is_needed {
-            true => {
-                catalog
-                    .unselected_tables(&source.publication, &spec)
-                    .await?
-            }
+        self.uncaptured.send_replace(match is_needed {
+            true => catalog.uncaptured_tables(&source.publication).await?,
             false => Vec::new(),
         });
         Ok(())

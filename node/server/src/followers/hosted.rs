@@ -78,19 +78,19 @@ impl Followers {
             copy: copy_tx,
             gate: Default::default(),
         };
-        let (unselected_tx, unselected) = watch::channel(Vec::new());
+        let (uncaptured_tx, uncaptured) = watch::channel(Vec::new());
         let poller = catalog::CatalogPoller {
             follower: follower.clone(),
             consensus: Arc::clone(&self.consensus),
             sources: Arc::clone(&self.sources),
             secrets: self.secrets.clone(),
-            unselected: unselected_tx,
+            uncaptured: uncaptured_tx,
         };
         Running {
             follower: follower.clone(),
             status,
             copy,
-            unselected,
+            uncaptured,
             gate: worker.gate.clone(),
             _task: spawn(TaskKind::Followers, &follower.name, worker.run()),
             _catalog: spawn(TaskKind::Followers, &follower.name, poller.run()),

@@ -79,8 +79,8 @@ pub(crate) struct Running {
     pub(super) follower: Follower,
     pub(super) status: watch::Receiver<FollowerStatus>,
     pub(super) copy: watch::Receiver<CopyProgress>,
-    /// The tables that the replica's upgrade needs, but that the source does not select.
-    pub(super) unselected: watch::Receiver<Vec<TableName>>,
+    /// The tables that the replica's upgrade needs, but that the source does not capture.
+    pub(super) uncaptured: watch::Receiver<Vec<TableName>>,
     pub(super) gate: Gate,
     pub(super) _task: Task<()>,
     pub(super) _catalog: Task<()>,

@@ -6,7 +6,7 @@ use pgcapture_actors::postgres::{Config, copy::LACKS_MEMBERSHIP, upgrade::Databa
 use pgcapture_config::check::Check;
 use pgcapture_engine::{
     apply::upgrade::listed,
-    cluster::{Source, UpgradeCommand},
+    cluster::{FollowerAction, Source, UpgradeCommand},
     codes::{
         initial_copy::{
             DATABASE_PRIVILEGES, OID_COLUMNS, OTHER_LOCALE, PROMOTED_ROLE, REFERS_TO_UNCAPTURED,
@@ -25,7 +25,7 @@ use super::{
     trial::check_restore,
 };
 use crate::{
-    followers::{AddedFollower, FollowerSpec},
+    followers::{AddedFollower, FollowerSpec, FollowerState},
     sources::{SourceError, SourcePlan, split_password},
 };
 
@@ -43,7 +43,8 @@ fn is_fixed(check: &Check, options: StartOptions) -> bool {
 
 impl Upgrades {
     /// Checks both databases, then makes the new one a logical replica unless a check failed or
-    /// `dry_run` is set. If the upgrade is already running, applies the options again.
+    /// `dry_run` is set. If the upgrade is already running, applies the options again. Copying
+    /// roles then also resumes a halted replica.
     ///
     /// # Errors
     ///
@@ -68,7 +69,15 @@ impl Upgrades {
             let plan = Box::pin(self.check(&source, &other, false, options)).await?;
             if !dry_run && !plan.has_errors() {
                 Box::pin(self.apply_options(&source, &other, options)).await?;
-                self.commit(name, start(replica.name)).await?;
+                self.commit(name, start(replica.name.clone())).await?;
+                // The replica may have halted at a role that it now has.
+                if options.globals.roles
+                    && self.followers.status(&replica).state == FollowerState::Halted
+                {
+                    self.followers
+                        .act(&replica.name, FollowerAction::Resume)
+                        .await?;
+                }
             }
             return Ok(plan);
         }

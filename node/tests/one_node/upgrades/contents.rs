@@ -164,7 +164,7 @@ async fn a_constraint_that_rejects_rows_left_behind_does_not_delete_them() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_outside_the_sources_patterns_is_reported_until_it_is_captured() -> Result<()> {
+async fn a_table_that_the_source_does_not_capture_is_reported_at_once() -> Result<()> {
     let (harness, new) = upgrading("CREATE TABLE t (id int PRIMARY KEY)").await?;
     let node = &harness.node;
     let tenant = "CREATE SCHEMA tenant CREATE TABLE orders (id int PRIMARY KEY); INSERT INTO tenant.orders VALUES (1)";
@@ -184,7 +184,13 @@ async fn a_table_outside_the_sources_patterns_is_reported_until_it_is_captured()
         .await?;
     new.until("TABLE tenant.orders", "1").await?;
     let verify = "replica verify shop-upgrade # all equal";
-    node.run(verify).await.map(drop)
+    node.run(verify).await?;
+
+    harness.server.sql("CREATE TABLE keyless (n int)").await?;
+    let is_warned = |it: &serde_json::Value| it["trouble"].to_string().contains("public.keyless");
+    node.until("replica show shop-upgrade", is_warned)
+        .await
+        .map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

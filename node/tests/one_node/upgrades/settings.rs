@@ -4,7 +4,7 @@ use pgcapture_harness::{Result, Server};
 
 use super::{
     complete::{servers, url_as},
-    same_effect::assert_equal_after,
+    same_effect::{assert_equal_after, upgrading},
 };
 use crate::T;
 
@@ -222,4 +222,44 @@ async fn an_upgrade_is_rolled_back_and_finished_with_the_event_triggers_of_an_ad
         .await?;
     assert_eq!(old.value("SELECT to_regnamespace('pgcapture')").await?, "");
     Ok(())
+}
+
+/// From PostgreSQL 16 on, `ALTER ROLE` does not change whether existing memberships inherit.
+#[tokio::test(flavor = "multi_thread")]
+async fn memberships_that_inherit_on_only_one_server_are_reported() -> Result<()> {
+    let Some(old) = Server::setup().with_major(..16)? else {
+        return Ok(());
+    };
+    let (harness, new) = servers(old, Server::setup().newer()).await?;
+    let roles = "CREATE ROLE ro; CREATE ROLE gains NOINHERIT IN ROLE ro; CREATE ROLE loses IN ROLE ro; \
+         CREATE ROLE same NOINHERIT IN ROLE ro";
+    harness.captures(&format!("{roles}; {T}"), "").await?;
+    let (plan, node) = ("upgrade plan shop --to $NEW", &harness.node);
+    node.run("upgrade start shop --to $NEW --copy-roles")
+        .await?;
+    for server in [&harness.server, &new] {
+        let alter =
+            "BEGIN READ WRITE; ALTER ROLE gains INHERIT; ALTER ROLE loses NOINHERIT; COMMIT";
+        server.sql(alter).await?;
+    }
+    let report = node.run(plan).await?.stdout;
+    for (role, is_reported) in [("gains", true), ("loses", true), ("same", false)] {
+        let finding = format!("INHERIT FALSE of {role} in ro");
+        assert_eq!(report.contains(&finding), is_reported, "{role}: {report}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copying_roles_resumes_a_replica_that_has_halted_at_a_new_role() -> Result<()> {
+    let (harness, new) = upgrading(T).await?;
+    let grant = "CREATE ROLE carol; GRANT SELECT ON t TO carol";
+    harness.server.sql(grant).await?;
+    let node = &harness.node;
+    node.until("replica show shop-upgrade", |it| it["state"] == "halted")
+        .await?;
+    node.run("upgrade start shop --to $NEW --copy-roles")
+        .await?;
+    let may_read = "SELECT has_table_privilege('carol', 't', 'SELECT')";
+    new.until(may_read, "t").await
 }
