@@ -268,6 +268,22 @@ async fn without_event_triggers_a_table_with_a_column_list_keeps_its_identity() 
     harness.server.sql(rekey).await.map(drop)
 }
 
+/// The cast puts `t` into the session's cache, as the triggers can. The first statements leave the triggers nothing new to
+/// look up or lock, which would update that cache by chance.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_sees_an_owner_that_has_changed_during_its_transaction() -> Result<()> {
+    let tables = "CREATE ROLE alice; CREATE ROLE bob; CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t OWNER TO alice; \
+         CREATE TABLE other (id int PRIMARY KEY); ALTER TABLE other OWNER TO bob";
+    let Harness { server, .. } = &captured_with(tables, "").await?;
+    let session = server.session("postgres").await?;
+    let begin = "BEGIN; SET ROLE bob; ALTER TABLE other ADD a int; ALTER TABLE other ADD b int; \
+         ALTER TABLE other ADD c int; SELECT 't'::regclass::text";
+    session.sql(begin).await?;
+    let reassign = "REASSIGN OWNED BY alice TO bob; DROP OWNED BY alice";
+    server.sql(reassign).await?;
+    session.sql("ALTER TABLE t ADD a int").await.map(drop)
+}
+
 /// The rollback changes no catalog, so only the node's own retry can publish the table.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_is_published_again_after_the_grant_in_its_way_rolls_back() -> Result<()> {

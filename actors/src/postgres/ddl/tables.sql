@@ -497,6 +497,9 @@ DECLARE
     ids oid[];
     is_waiting boolean := false;
 BEGIN
+    -- A session updates its catalog caches when it takes a new lock, as this call does. Earlier triggers of the transaction
+    -- have filled those caches and locked the catalogs, so the statement could otherwise see a table's former owner.
+    PERFORM pg_relation_size(0::regclass);
     stack := pgcapture.call_stack();
     PERFORM pgcapture.note_shadowing(stack, TG_TAG);
     -- DROP INDEX CONCURRENTLY must be the first to write in its transaction.
