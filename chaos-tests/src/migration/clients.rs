@@ -3,7 +3,12 @@
 //! Only one session runs at a time, so a message that waits for another session's lock would wait forever. It is
 //! cancelled once PostgreSQL reports the wait. This makes concurrent transactions repeatable.
 
-use std::{fmt, pin::pin, time::Duration};
+use std::{
+    fmt,
+    pin::pin,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
 
 use anyhow::{Context as _, Result};
 use pgcapture_harness::{Server, Session, TIMEOUT};
@@ -17,8 +22,8 @@ pub(super) const DATABASE: &str = "shop";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// `REASSIGN OWNED` takes no lock before it looks up its roles. In an open transaction it can therefore find a role that another
-/// session has dropped, depending on what the session has cached. A cache miss makes the session read its invalidations.
+/// `REASSIGN OWNED` and `SET ROLE` take no lock before they look up a role. In an open transaction they can therefore find a role
+/// that another session has dropped, depending on what the session has cached. A cache miss makes the session read its invalidations.
 const REFRESH_CACHES: &str = "SELECT to_regrole('absent_' || md5(random()::text))";
 
 #[derive(Clone, Debug)]
@@ -76,6 +81,8 @@ impl fmt::Display for Outcome {
 pub(super) struct Clients {
     sessions: Vec<Session>,
     pids: Vec<String>,
+    /// For each session, the roles that were dropped since its last `BEGIN`.
+    dropped_roles: Mutex<[Vec<String>; SESSIONS]>,
     /// Connected to another database, so that the switchover's write fence does not terminate it.
     observer: Session,
 }
@@ -91,12 +98,35 @@ impl Clients {
         Ok(Self {
             sessions,
             pids,
+            dropped_roles: Mutex::default(),
             observer: server.session("postgres").await?,
         })
     }
 
     pub(super) fn session(&self, number: usize) -> Result<&Session> {
         self.sessions.get(number).context("no such session")
+    }
+
+    /// Records the roles that a message drops. Returns whether it sets a role that was dropped during its transaction.
+    fn track_roles(&self, message: &Message) -> bool {
+        let mut all = self
+            .dropped_roles
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let names = |command| {
+            let rests = message.sql.split(command).skip(1);
+            rests.filter_map(|rest| rest.split(';').next())
+        };
+        let sets_dropped = all.get_mut(message.session).is_some_and(|dropped| {
+            if message.sql.starts_with("BEGIN") {
+                dropped.clear();
+            }
+            names("SET ROLE ").any(|role| dropped.iter().any(|it| it == role))
+        });
+        for dropped in all.iter_mut() {
+            dropped.extend(names("DROP ROLE ").map(str::to_owned));
+        }
+        sets_dropped
     }
 
     /// Sends a message. It is cancelled when it waits for another session after `grace` has passed.
@@ -107,7 +137,7 @@ impl Clients {
             self.pids.join(", ")
         );
         let client = &self.session(message.session)?.client;
-        if message.sql.contains("REASSIGN OWNED") {
+        if self.track_roles(message) || message.sql.contains("REASSIGN OWNED") {
             match client.batch_execute(REFRESH_CACHES).await {
                 Err(error) if error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION) => {}
                 result => result.context("refresh the session's caches")?,
