@@ -59,6 +59,7 @@ pub fn block_on_node(work: impl Future<Output = ExitCode>) -> anyhow::Result<Exi
     // Built here, because the closure below cannot report an error.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
+        .on_thread_start(pgcapture_heap::register_thread)
         .build()
         .context("build the runtime")?;
     let system = actix_rt::System::with_tokio_rt(move || runtime);
