@@ -164,13 +164,14 @@ impl Verifier<'_> {
     /// Returns the tables to compare, and reports for those that are not captured. Fails if a
     /// pattern matches nothing, so that the result is not mistaken for "all equal".
     async fn choose(&self, pair: &mut Pair) -> Result<(Vec<Table>, Vec<TableReport>), CopyError> {
+        let (publication, spec) = (&self.publication, &self.table_spec);
         let mut uncaptured = match self.options.reports_uncaptured {
-            true => pair.uncaptured(&self.publication, &self.table_spec).await?,
+            true => {
+                pair.uncaptured(publication, spec, self.needs_all_tables)
+                    .await?
+            }
             false => Vec::new(),
         };
-        if self.options.reports_uncaptured && self.needs_all_tables {
-            uncaptured.extend(pair.unselected(&self.publication, &self.table_spec).await?);
-        }
         uncaptured.retain(|report| self.is_wanted(&report.name));
         let mut tables = pair.tables(&self.publication).await?;
         // The uncaptured list can include a table that was published after the snapshot.

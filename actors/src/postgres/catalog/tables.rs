@@ -153,14 +153,15 @@ pub async fn published_tables(
     Ok((found, tables.collect::<Result<_, _>>()?))
 }
 
-/// Returns the tables whose rows `pg_dump` includes, but that `spec` does not select and the publication lacks. Takes
-/// no table lock.
+/// Returns those of `tables` whose rows `pg_dump` includes, but that `spec` does not select and the publication lacks.
+/// Takes no table lock.
 pub async fn unselected_tables(
     connection: &mut Connection,
-    publication: &str,
+    publication: Option<&Publication>,
     spec: &TableSpec,
+    tables: &[Table],
 ) -> Result<Vec<TableName>, PgError> {
-    let (Some(publication), tables) = published_tables(connection, publication).await? else {
+    let Some(publication) = publication else {
         return Ok(Vec::new());
     };
     let not_dumped = "SELECT objid FROM pg_depend JOIN pg_extension e ON e.oid = refobjid \
@@ -168,7 +169,7 @@ pub async fn unselected_tables(
          AND objid <> ALL (coalesce(extconfig, '{}'))";
     let not_dumped: Vec<u32> = connection.query_column(not_dumped, &[]).await?;
     let not_dumped = HashSet::<u32>::from_iter(not_dumped);
-    let found = unselected(&publication, spec, &tables).into_iter();
+    let found = unselected(publication, spec, tables).into_iter();
     let found = found.filter(|it| !not_dumped.contains(&it.oid));
     let mut names = Vec::from_iter(found.map(|it| it.name.clone()));
     names.sort();

@@ -15,7 +15,7 @@ use pgcapture_engine::{
 use crate::postgres::{
     Config, Connection, PgError, Replication, Row,
     apply::readers::grant_to_owner_sql,
-    catalog::{publication_tables, tables_fingerprint, unselected_tables},
+    catalog::{publication_tables, published_tables, tables_fingerprint, unselected_tables},
     ddl::{DdlRecorder, ddl_capture},
     event_triggers::create_missing_sql,
     lock_waits::SHORT_WAITS,
@@ -33,12 +33,15 @@ const USER_TYPES: &str = "pg_type t JOIN pg_namespace n ON n.oid = t.typnamespac
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.source_catalog \
      (kind text, schema text, name text, source_oid oid, omitted name[], PRIMARY KEY (kind, schema, name))";
 
-/// A session on the source, with the fingerprint of the catalog that was last recorded.
+/// A session that polls the source's catalog.
 #[derive(Debug)]
 pub struct SourceCatalog {
     source: Connection,
     incarnation: u16,
-    fingerprint: Option<String>,
+    /// The fingerprint of the catalog that the replica has a copy of.
+    recorded: Option<String>,
+    /// The last list of uncaptured tables, with its fingerprint.
+    uncaptured: Option<(String, Vec<TableName>)>,
 }
 
 impl SourceCatalog {
@@ -49,7 +52,8 @@ impl SourceCatalog {
         Ok(Self {
             source,
             incarnation,
-            fingerprint: None,
+            recorded: None,
+            uncaptured: None,
         })
     }
 
@@ -59,16 +63,34 @@ impl SourceCatalog {
         Ok(capture.captured_by() != DdlRecorder::Disabled)
     }
 
-    /// Returns the tables whose rows an upgrade needs, but that the publication lacks.
+    /// Returns a text that changes whenever the source's tables, publications or types change.
+    pub async fn fingerprint(&mut self, publication: &str) -> Result<String, PgError> {
+        let types =
+            format!("SELECT concat(count(*), ':', sum(t.xmin::text::int8)) FROM {USER_TYPES}");
+        let types: String = self.source.query_value(&types, &[]).await?;
+        let tables = tables_fingerprint(&mut self.source).await?;
+        Ok(format!("{publication} {tables} {types}"))
+    }
+
+    /// Returns the tables whose rows an upgrade needs, but that the publication lacks. Lists them again only if
+    /// `fingerprint` has changed.
     pub async fn uncaptured_tables(
         &mut self,
         publication: &str,
+        fingerprint: &str,
     ) -> Result<Vec<TableName>, PgError> {
+        if let Some((_, tables)) = self.uncaptured.as_ref().filter(|it| it.0 == fingerprint) {
+            return Ok(tables.clone());
+        }
+        let source = &mut self.source;
+        let (publication, all) = published_tables(source, publication).await?;
         let no_selection = TableSpec::default();
-        unselected_tables(&mut self.source, publication, &no_selection).await
+        let tables = unselected_tables(source, publication.as_ref(), &no_selection, &all).await?;
+        self.uncaptured = Some((fingerprint.to_owned(), tables.clone()));
+        Ok(tables)
     }
 
-    /// Updates the replica's copy if the source's catalog has changed. The replica holds the tables
+    /// Updates the replica's copy if `fingerprint` has changed. The replica holds the tables
     /// that match `held`, or all tables if `held` is empty. Returns false while the replica has no
     /// `pgcapture` schema yet. If a table of the source is locked, the update is left to a later call.
     pub async fn sync(
@@ -76,13 +98,9 @@ impl SourceCatalog {
         replica: &Config,
         publication: &str,
         held: &[TablePattern],
+        fingerprint: String,
     ) -> Result<bool, PgError> {
-        let types =
-            format!("SELECT concat(count(*), ':', sum(t.xmin::text::int8)) FROM {USER_TYPES}");
-        let types: String = self.source.query_value(&types, &[]).await?;
-        let tables = tables_fingerprint(&mut self.source).await?;
-        let mark = Some(format!("{publication} {tables} {types}"));
-        if mark == self.fingerprint {
+        if self.recorded.as_ref() == Some(&fingerprint) {
             return Ok(true);
         }
         let mut replica = connect(replica).await?;
@@ -114,7 +132,7 @@ impl SourceCatalog {
             "SET session_replication_role = replica; {create}; DELETE FROM pgcapture.source_catalog; {insert}"
         );
         replica.batch_execute(&sql).await?;
-        self.fingerprint = mark;
+        self.recorded = Some(fingerprint);
         Ok(true)
     }
 }

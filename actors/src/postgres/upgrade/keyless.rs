@@ -58,7 +58,7 @@ impl Database {
     }
 
     /// Records the tables' current identities, then sets `REPLICA IDENTITY FULL`.
-    pub async fn set_full_identity(&mut self, tables: &[String]) -> Result<(), PgError> {
+    pub async fn set_temporary_identities(&mut self, tables: &[String]) -> Result<(), PgError> {
         // Resolve the names to OIDs once, because a concurrent migration may give one of the names to another table.
         let oids: Vec<u32> = self.connection.query_column(NAMED, &[&tables]).await?;
         let from = "FROM pg_class WHERE oid = ANY ($1::oid[]) AND relreplident <> 'f'";

@@ -124,37 +124,30 @@ impl Pair {
             .is_empty())
     }
 
-    /// Reports the tables that `spec` selects but the publication does not include.
+    /// Reports the tables that the publication does not include: those that `spec` selects, and the others too if
+    /// `needs_all_tables`.
     pub(crate) async fn uncaptured(
         &mut self,
         publication: &str,
         spec: &TableSpec,
+        needs_all_tables: bool,
     ) -> Result<Vec<TableReport>, CopyError> {
         let failed = self.source.failed("list the tables");
         let listed = catalog::published_tables(&mut self.source.connection, publication).await;
         let (publication, tables) = listed.map_err(failed)?;
-        let missing = evaluate(publication.as_ref(), spec, &tables)
-            .missing
-            .into_iter();
+        let publication = publication.as_ref();
+        let missing = evaluate(publication, spec, &tables).missing.into_iter();
         let of_users = missing.filter(|it| it.table.schema != OWN_SCHEMA);
-        Ok(of_users
-            .filter_map(|it| TableReport::uncaptured(it, self.at))
-            .collect())
-    }
-
-    /// Reports the tables that neither `spec` nor the publication includes.
-    pub(crate) async fn unselected(
-        &mut self,
-        publication: &str,
-        spec: &TableSpec,
-    ) -> Result<Vec<TableReport>, CopyError> {
-        let failed = self.source.failed("list the tables");
-        let found =
-            catalog::unselected_tables(&mut self.source.connection, publication, spec).await;
-        let found = found.map_err(failed)?.into_iter();
-        Ok(found
-            .map(|it| TableReport::unselected(it, self.at))
-            .collect())
+        let mut reports =
+            Vec::from_iter(of_users.filter_map(|it| TableReport::uncaptured(it, self.at)));
+        if needs_all_tables {
+            let failed = self.source.failed("list the tables");
+            let connection = &mut self.source.connection;
+            let found = catalog::unselected_tables(connection, publication, spec, &tables).await;
+            let found = found.map_err(failed)?.into_iter();
+            reports.extend(found.map(|it| TableReport::unselected(it, self.at)));
+        }
+        Ok(reports)
     }
 
     /// Compares the definitions of `tables`, or the whole schemas if it is `None`. The inner error

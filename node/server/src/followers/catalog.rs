@@ -5,10 +5,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use pgcapture_actors::{consensus::Consensus, postgres::dump::SourceCatalog};
 use pgcapture_engine::{
-    backoff::Backoff,
-    cluster::{Follower, Source},
-    codes::dump_source::REPLICA_UNREACHABLE,
-    dump::TableName,
+    backoff::Backoff, cluster::Follower, codes::dump_source::REPLICA_UNREACHABLE, dump::TableName,
 };
 use tokio::{
     sync::watch,
@@ -86,8 +83,12 @@ impl CatalogPoller {
                             .observe_ddl_capture(&follower.name, is_captured)
                             .await?;
                     }
-                    self.find_uncaptured(&mut catalog, source).await?;
-                    Ok::<_, SourceError>(catalog.sync(&replica, &source.publication, &held).await?)
+                    let publication = &source.publication;
+                    let fingerprint = catalog.fingerprint(publication).await?;
+                    self.find_uncaptured(&mut catalog, publication, &fingerprint)
+                        .await?;
+                    let synced = catalog.sync(&replica, publication, &held, fingerprint);
+                    Ok::<_, SourceError>(synced.await?)
                 };
                 let synced = timeout(POLL_TIMEOUT, Box::pin(poll)).await;
                 let synced = synced.map_err(|_elapsed| SourceError::Postgres {
@@ -108,7 +109,8 @@ impl CatalogPoller {
     async fn find_uncaptured(
         &self,
         catalog: &mut SourceCatalog,
-        source: &Source,
+        publication: &str,
+        fingerprint: &str,
     ) -> Result<(), SourceError> {
         let is_needed = self
             .consensus
@@ -116,7 +118,7 @@ impl CatalogPoller {
             .borrow()
             .needs_all_tables(&self.follower);
         self.uncaptured.send_replace(match is_needed {
-            true => catalog.uncaptured_tables(&source.publication).await?,
+            true => catalog.uncaptured_tables(publication, fingerprint).await?,
             false => Vec::new(),
         });
         Ok(())

@@ -173,7 +173,7 @@ impl Upgrades {
         if keyless.is_empty() {
             return Ok(());
         }
-        from.set_full_identity(&keyless).await?;
+        from.set_temporary_identities(&keyless).await?;
         let started = Instant::now();
         loop {
             let mut waiting = from.uncaptured_tables(&source.publication).await?;
