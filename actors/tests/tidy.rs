@@ -73,7 +73,7 @@ const DEPENDENCY_RULES: [DependencyRule; 23] = [
     },
     DependencyRule {
         manifest: "actors/Cargo.toml",
-        allowed: &["pgcapture-engine", "pgcapture-proto"],
+        allowed: &["pgcapture-engine", "pgcapture-proto", "pgcapture-values"],
         forbidden: "axum clap openraft redb tonic tonic-health tonic-reflection",
     },
     // The sinks reach the node through traits, so that they compile in parallel with the actors.

@@ -12,6 +12,7 @@ use pgcapture_engine::{
     decode::relations::Operation,
     dump::TableName,
 };
+use pgcapture_values::oid;
 
 use super::{
     ApplyError,
@@ -24,8 +25,6 @@ pub(super) const SAVEPOINT: &str = "SAVEPOINT one";
 /// Releases the savepoint.
 pub(super) const RELEASE_SAVEPOINT: &str = "RELEASE one";
 
-/// OID of `text`. Values of enums and of most extension types have the same representation.
-const TEXT_OID: u32 = 25;
 /// Server receive functions for types that can be altered without locking the tables that use them.
 /// A transaction that commits after such a change may contain values in the old format, so the
 /// affected table is copied again. The last three are listed for another reason: they reject an empty
@@ -220,8 +219,9 @@ impl Writer<'_> {
             let length = bytes.map_or(-1, |bytes| i32::try_from(bytes.len()).unwrap_or(i32::MAX));
             values.extend_from_slice(&length.to_be_bytes());
             values.extend_from_slice(bytes.unwrap_or_default());
+            // Values of enums and of most extension types have the same representation as `text`.
             let is_text = field.type_oid >= FIRST_USER_OID || matches!(field.value, Value::Text(_));
-            types.push(if is_text { TEXT_OID } else { field.type_oid });
+            types.push(if is_text { oid::TEXT } else { field.type_oid });
         }
         self.session.run(SAVEPOINT);
         let texts = match self.session.texts(&types, &values).await {

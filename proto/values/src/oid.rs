@@ -116,3 +116,48 @@ pub const TSRANGE_ARRAY: u32 = 3909;
 pub const TSTZRANGE_ARRAY: u32 = 3911;
 pub const DATERANGE_ARRAY: u32 = 3913;
 pub const INT8RANGE_ARRAY: u32 = 3927;
+
+/// Objects with this OID or a higher one were created after `initdb`.
+pub const FIRST_NORMAL: u32 = 16_384;
+
+/// Returns the element type of an array type that this module lists.
+#[must_use]
+pub const fn element_type(array: u32) -> Option<u32> {
+    Some(match array {
+        self::XML_ARRAY => XML,
+        self::JSON_ARRAY => JSON,
+        self::CIDR_ARRAY => CIDR,
+        self::MACADDR8_ARRAY => MACADDR8,
+        self::MONEY_ARRAY => MONEY,
+        self::BOOL_ARRAY => BOOL,
+        self::BYTEA_ARRAY => BYTEA,
+        self::NAME_ARRAY => NAME,
+        self::INT2_ARRAY => INT2,
+        self::INT4_ARRAY => INT4,
+        self::TEXT_ARRAY => TEXT,
+        self::BPCHAR_ARRAY => BPCHAR,
+        self::VARCHAR_ARRAY => VARCHAR,
+        self::INT8_ARRAY => INT8,
+        self::FLOAT4_ARRAY => FLOAT4,
+        self::FLOAT8_ARRAY => FLOAT8,
+        self::OID_ARRAY => OID,
+        self::MACADDR_ARRAY => MACADDR,
+        self::INET_ARRAY => INET,
+        self::TIMESTAMP_ARRAY => TIMESTAMP,
+        self::DATE_ARRAY => DATE,
+        self::TIME_ARRAY => TIME,
+        self::TIMESTAMPTZ_ARRAY => TIMESTAMPTZ,
+        self::INTERVAL_ARRAY => INTERVAL,
+        self::NUMERIC_ARRAY => NUMERIC,
+        self::TIMETZ_ARRAY => TIMETZ,
+        self::UUID_ARRAY => UUID,
+        self::JSONB_ARRAY => JSONB,
+        self::INT4RANGE_ARRAY => INT4RANGE,
+        self::NUMRANGE_ARRAY => NUMRANGE,
+        self::TSRANGE_ARRAY => TSRANGE,
+        self::TSTZRANGE_ARRAY => TSTZRANGE,
+        self::DATERANGE_ARRAY => DATERANGE,
+        self::INT8RANGE_ARRAY => INT8RANGE,
+        _ => return None,
+    })
+}

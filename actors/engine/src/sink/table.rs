@@ -140,7 +140,8 @@ impl Column {
     fn new(column: &ColumnSchema, types: &Types) -> Self {
         let base = types.base(column.type_oid);
         let (base_type_oid, is_array) = match column.base_type_oid {
-            0 => element_type(base).map_or((base, false), |it| (it, true)),
+            // The catalog may no longer describe the column.
+            0 => oid::element_type(base).map_or((base, false), |it| (it, true)),
             known => (known, column.array),
         };
         Self {
@@ -186,47 +187,6 @@ pub(super) const fn numeric_scale(modifier: i32) -> Option<i32> {
         ..4 => None,
         4.. => Some((((modifier - 4) & 0x7FF) ^ 0x400) - 0x400),
     }
-}
-
-/// Returns the element type of a common built-in array type, for a column that the catalog no
-/// longer describes.
-const fn element_type(array: u32) -> Option<u32> {
-    Some(match array {
-        oid::XML_ARRAY => oid::XML,
-        oid::JSON_ARRAY => oid::JSON,
-        oid::CIDR_ARRAY => oid::CIDR,
-        oid::MACADDR8_ARRAY => oid::MACADDR8,
-        oid::MONEY_ARRAY => oid::MONEY,
-        oid::BOOL_ARRAY => oid::BOOL,
-        oid::BYTEA_ARRAY => oid::BYTEA,
-        oid::INT2_ARRAY => oid::INT2,
-        oid::INT4_ARRAY => oid::INT4,
-        oid::TEXT_ARRAY => oid::TEXT,
-        oid::BPCHAR_ARRAY => oid::BPCHAR,
-        oid::VARCHAR_ARRAY => oid::VARCHAR,
-        oid::INT8_ARRAY => oid::INT8,
-        oid::FLOAT4_ARRAY => oid::FLOAT4,
-        oid::FLOAT8_ARRAY => oid::FLOAT8,
-        oid::OID_ARRAY => oid::OID,
-        oid::MACADDR_ARRAY => oid::MACADDR,
-        oid::INET_ARRAY => oid::INET,
-        oid::TIMESTAMP_ARRAY => oid::TIMESTAMP,
-        oid::DATE_ARRAY => oid::DATE,
-        oid::TIME_ARRAY => oid::TIME,
-        oid::TIMESTAMPTZ_ARRAY => oid::TIMESTAMPTZ,
-        oid::INTERVAL_ARRAY => oid::INTERVAL,
-        oid::NUMERIC_ARRAY => oid::NUMERIC,
-        oid::TIMETZ_ARRAY => oid::TIMETZ,
-        oid::UUID_ARRAY => oid::UUID,
-        oid::JSONB_ARRAY => oid::JSONB,
-        oid::INT4RANGE_ARRAY => oid::INT4RANGE,
-        oid::NUMRANGE_ARRAY => oid::NUMRANGE,
-        oid::TSRANGE_ARRAY => oid::TSRANGE,
-        oid::TSTZRANGE_ARRAY => oid::TSTZRANGE,
-        oid::DATERANGE_ARRAY => oid::DATERANGE,
-        oid::INT8RANGE_ARRAY => oid::INT8RANGE,
-        _ => return None,
-    })
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use pgcapture_engine::decode::{
     transcode::{Shape, Shapes, Transcoder},
     value_format::RequestedFormat,
 };
+use pgcapture_values::oid::FIRST_NORMAL;
 
 use crate::postgres::{Connection, PgError, Row, connection::wire::Wire, row::only};
 
@@ -32,12 +33,12 @@ pub(in crate::postgres) fn lacks_binary(oid: &str) -> String {
 /// or `oidvector` cannot be received in binary format.
 pub(in crate::postgres) fn is_bound_to_database(oid: &str) -> String {
     let holds_users_type = format!(
-        "t.typsend = 0 OR t.oid < {FIRST_NORMAL_OID} \
+        "t.typsend = 0 OR t.oid < {FIRST_NORMAL} \
          AND (t.typname LIKE 'reg%' OR t.typname IN ('tsquery', 'int2vector', 'oidvector')) \
-         OR t.typelem >= {FIRST_NORMAL_OID} \
+         OR t.typelem >= {FIRST_NORMAL} \
          AND t.typsend = 'pg_catalog.array_send'::pg_catalog.regproc \
          OR EXISTS (SELECT FROM pg_catalog.pg_attribute m WHERE t.typrelid <> 0 \
-         AND m.attrelid = t.typrelid AND m.attnum > 0 AND m.atttypid >= {FIRST_NORMAL_OID})"
+         AND m.attrelid = t.typrelid AND m.attnum > 0 AND m.atttypid >= {FIRST_NORMAL})"
     );
     contains_type(oid, &holds_users_type)
 }
@@ -51,7 +52,7 @@ pub(in crate::postgres) fn oid_columns_sql(tables: &str) -> String {
          parts (whole, part) AS (SELECT atttypid, atttypid FROM stored \
           UNION SELECT whole, x.oid FROM parts JOIN pg_type t ON t.oid = part, LATERAL ({PARTS}) x (oid)) \
          SELECT format('%s.%I', attrelid::regclass, attname) AS name FROM stored WHERE atttypid IN (\
-          SELECT whole FROM parts JOIN pg_type ON oid = part WHERE oid < {FIRST_NORMAL_OID} AND typname ~ '^reg') \
+          SELECT whole FROM parts JOIN pg_type ON oid = part WHERE oid < {FIRST_NORMAL} AND typname ~ '^reg') \
          ORDER BY 1"
     )
 }
@@ -167,13 +168,10 @@ fn layout(row: &Row) -> Result<TypeLayout, PgError> {
 
 /// Returns every type that is not built in.
 pub async fn user_types(connection: &mut Connection) -> Result<Vec<TypeLayout>, PgError> {
-    let sql = format!("{LAYOUTS} WHERE t.oid >= {FIRST_NORMAL_OID}");
+    let sql = format!("{LAYOUTS} WHERE t.oid >= {FIRST_NORMAL}");
     let rows = connection.query(&sql, &[]).await?;
     rows.iter().map(layout).collect()
 }
-
-/// The first OID assigned to user objects.
-const FIRST_NORMAL_OID: u32 = 16_384;
 
 /// The OID alias types.
 const OID_ALIAS_TYPES: &[(u32, &str)] = &[

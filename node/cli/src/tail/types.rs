@@ -9,14 +9,11 @@ use pgcapture_proto::{
     admin::v1::{ExplainOidsRequest, ExplainOidsResponse, Reference},
     pgcapture::{CaptureMessage, Change, Field, field},
 };
-use pgcapture_values::Types;
+use pgcapture_values::{Types, oid};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::{Global, connect};
-
-/// The first OID of user-defined objects.
-const FIRST_NORMAL_OID: u32 = 16_384;
 
 /// Maximum number of names per request.
 const NAMES_MAX: usize = 1_000;
@@ -112,7 +109,7 @@ impl TypeCache {
 
     fn need(&self, change: &Change, needed: &mut (HashSet<u32>, HashSet<(u32, u32)>)) {
         for field in change.new.iter().chain(&change.old) {
-            let is_known = field.oid < FIRST_NORMAL_OID
+            let is_known = field.oid < oid::FIRST_NORMAL
                 || self.known.layout(field.oid).is_some()
                 || self.unknown.contains(&field.oid);
             if !is_known {

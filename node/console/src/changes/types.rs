@@ -8,12 +8,9 @@ use std::{
 
 use pgcapture_engine::lsn::Lsn;
 use pgcapture_proto::{admin::v1::ExplainOidsRequest, pgcapture::Change};
-use pgcapture_values::Types;
+use pgcapture_values::{Types, oid};
 
 use crate::grpc::Api;
-
-/// The first OID of user-defined objects.
-const FIRST_NORMAL_OID: u32 = 16_384;
 
 /// The cache is cleared when it grows beyond this number of entries.
 const ENTRIES_MAX: usize = 16;
@@ -29,7 +26,7 @@ pub(super) struct TypeCache(Mutex<BTreeMap<Key, (Arc<Types>, Instant)>>);
 
 pub(super) fn lacks_type(types: &Types, change: &Change) -> bool {
     let mut fields = change.new.iter().chain(&change.old);
-    fields.any(|it| it.oid >= FIRST_NORMAL_OID && types.layout(it.oid).is_none())
+    fields.any(|it| it.oid >= oid::FIRST_NORMAL && types.layout(it.oid).is_none())
 }
 
 impl TypeCache {

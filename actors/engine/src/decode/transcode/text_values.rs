@@ -27,12 +27,13 @@ fn put(shapes: &Shapes, oid: u32, text: &[u8], out: &mut Vec<u8>, depth: u32) ->
         // An array whose lower bounds are not 1 starts with `[`. It stays text, because the conversion would lose its
         // bounds.
         Shape::Array if text.starts_with(b"{") => {
-            let (element, text) = (element_type(oid)?, str::from_utf8(text).ok()?);
+            let element = oid::element_type(oid).filter(|it| ELEMENT_TYPES.contains(it))?;
+            let text = str::from_utf8(text).ok()?;
             from_text::array(element, text, out, |text, out| member(element, text, out)).ok()?;
         }
         // Check the subtype first. Otherwise an empty or unbounded range would be converted even if its subtype has no
         // binary format.
-        Shape::Range(bound) if ELEMENT_TYPES.iter().any(|(_, it)| *it == bound) => {
+        Shape::Range(bound) if ELEMENT_TYPES.contains(&bound) => {
             from_text::range(str::from_utf8(text).ok()?, out, |text, out| {
                 member(bound, text, out)
             })
@@ -49,32 +50,27 @@ fn put(shapes: &Shapes, oid: u32, text: &[u8], out: &mut Vec<u8>, depth: u32) ->
     Some(())
 }
 
-/// The OIDs of the built-in arrays whose elements can be converted, each with the OID of its elements.
-const ELEMENT_TYPES: [(u32, u32); 21] = [
-    (oid::JSON_ARRAY, oid::JSON),
-    (oid::MONEY_ARRAY, oid::MONEY),
-    (oid::BOOL_ARRAY, oid::BOOL),
-    (oid::BYTEA_ARRAY, oid::BYTEA),
-    (oid::NAME_ARRAY, oid::NAME),
-    (oid::INT2_ARRAY, oid::INT2),
-    (oid::INT4_ARRAY, oid::INT4),
-    (oid::TEXT_ARRAY, oid::TEXT),
-    (oid::BPCHAR_ARRAY, oid::BPCHAR),
-    (oid::VARCHAR_ARRAY, oid::VARCHAR),
-    (oid::INT8_ARRAY, oid::INT8),
-    (oid::FLOAT4_ARRAY, oid::FLOAT4),
-    (oid::FLOAT8_ARRAY, oid::FLOAT8),
-    (oid::OID_ARRAY, oid::OID),
-    (oid::TIMESTAMP_ARRAY, oid::TIMESTAMP),
-    (oid::DATE_ARRAY, oid::DATE),
-    (oid::TIME_ARRAY, oid::TIME),
-    (oid::TIMESTAMPTZ_ARRAY, oid::TIMESTAMPTZ),
-    (oid::NUMERIC_ARRAY, oid::NUMERIC),
-    (oid::UUID_ARRAY, oid::UUID),
-    (oid::JSONB_ARRAY, oid::JSONB),
+/// The types whose arrays and ranges can be converted.
+const ELEMENT_TYPES: [u32; 21] = [
+    oid::JSON,
+    oid::MONEY,
+    oid::BOOL,
+    oid::BYTEA,
+    oid::NAME,
+    oid::INT2,
+    oid::INT4,
+    oid::TEXT,
+    oid::BPCHAR,
+    oid::VARCHAR,
+    oid::INT8,
+    oid::FLOAT4,
+    oid::FLOAT8,
+    oid::OID,
+    oid::TIMESTAMP,
+    oid::DATE,
+    oid::TIME,
+    oid::TIMESTAMPTZ,
+    oid::NUMERIC,
+    oid::UUID,
+    oid::JSONB,
 ];
-
-fn element_type(array: u32) -> Option<u32> {
-    let found = ELEMENT_TYPES.iter().find(|(oid, _)| *oid == array);
-    found.map(|(_, element)| *element)
-}

@@ -14,9 +14,6 @@ pub(super) const fn precedes(xid: u32, other: u32) -> bool {
     xid.wrapping_sub(other).cast_signed() < 0
 }
 
-/// Objects with this OID or higher were created after `initdb`.
-const FIRST_NORMAL_OID: u32 = 16_384;
-
 /// Types that are always loaded, because a dropped or retyped column probably had one of them.
 const COMMON_TYPES: [u32; 19] = [
     oid::BOOL,
@@ -218,7 +215,7 @@ impl Class {
     /// Returns how much of the loaded catalog a write to this relation may invalidate.
     pub(super) fn scope(&self) -> Scope {
         match self.name.as_str() {
-            _ if self.oid >= FIRST_NORMAL_OID => Scope::Nothing,
+            _ if self.oid >= oid::FIRST_NORMAL => Scope::Nothing,
             "pg_class" | "pg_attribute" | "pg_index" | "pg_inherits" | "pg_type" => {
                 Scope::Relations
             }
@@ -230,7 +227,7 @@ impl Class {
 
     /// Returns whether a publication can include this relation.
     pub(super) const fn is_publishable(&self) -> bool {
-        matches!(self.kind, 'r' | 'p') && self.oid >= FIRST_NORMAL_OID
+        matches!(self.kind, 'r' | 'p') && self.oid >= oid::FIRST_NORMAL
     }
 }
 
