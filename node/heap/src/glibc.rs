@@ -1,9 +1,9 @@
 //! The implementation for glibc's allocator.
 //!
-//! `malloc_trim` releases the top of the main thread's heap only. Another thread's heap shrinks only
-//! when a block of 64 KiB or more is freed in it while its top exceeds the trim threshold. An idle
-//! thread frees nothing, so each thread leaves an *anchor* in its heap. `realloc` keeps a block in
-//! its heap whichever thread calls it, so resizing the anchor frees such a block there.
+//! `malloc_trim` releases the top of the main thread's heap only. Another thread's heap (*arena*)
+//! shrinks only when a block of 64 KiB or more is freed in it while its top exceeds the trim threshold.
+//! An idle thread frees nothing, so each thread leaves an *anchor* in its heap. `realloc` keeps a block
+//! in its heap whichever thread calls it, so resizing the anchor frees such a block there.
 
 use std::{
     ffi::c_int,
@@ -27,9 +27,18 @@ const ANCHOR_BYTES: usize = 2 << 10;
 /// Frees more than 64 KiB when it shrinks again, and stays below the lowest mmap threshold.
 const GROWN_ANCHOR_BYTES: usize = 96 << 10;
 
+/// With this many anchors, a new thread removes those of ended threads. Not every process trims.
+const ANCHORS_MAX: usize = 1_024;
+
 struct Anchor {
     block: Vec<u8>,
     thread: Weak<()>,
+}
+
+impl Anchor {
+    fn has_thread(&self) -> bool {
+        self.thread.strong_count() > 0
+    }
 }
 
 struct Heaps {
@@ -63,7 +72,11 @@ pub(crate) fn register_thread() {
         block: Vec::with_capacity(ANCHOR_BYTES),
         thread: THREAD.with(Arc::downgrade),
     };
-    heaps().anchors.push(anchor);
+    let anchors = &mut heaps().anchors;
+    if anchors.len() >= ANCHORS_MAX {
+        anchors.retain(Anchor::has_thread);
+    }
+    anchors.push(anchor);
 }
 
 pub(crate) fn trim() {
@@ -76,11 +89,11 @@ fn shrink_thread_heaps() {
     let mut heaps = heaps();
     set(M_TRIM_THRESHOLD, 0);
     heaps.anchors.retain_mut(|anchor| {
-        let is_running = anchor.thread.strong_count() > 0;
+        let has_thread = anchor.has_thread();
         anchor.block.reserve_exact(GROWN_ANCHOR_BYTES);
         // The compiler could otherwise merge the two calls.
         black_box(&mut anchor.block).shrink_to(ANCHOR_BYTES);
-        is_running
+        has_thread
     });
     set(M_TRIM_THRESHOLD, heaps.trim_threshold);
 }

@@ -18,7 +18,6 @@ pub fn trim() {
 }
 
 /// Lets [`trim`] release the top of the calling thread's heap, even after the thread has ended.
-/// Keeps a small block until the first [`trim`] after the thread's end.
 pub fn register_thread() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     glibc::register_thread();
