@@ -63,13 +63,16 @@ impl SourceCatalog {
         Ok(capture.captured_by() != DdlRecorder::Disabled)
     }
 
-    /// Returns a text that changes whenever the source's tables, publications or types change.
+    /// Returns a text that changes whenever the source's tables, publications, types or extensions change.
     pub async fn fingerprint(&mut self, publication: &str) -> Result<String, PgError> {
-        let types =
-            format!("SELECT concat(count(*), ':', sum(t.xmin::text::int8)) FROM {USER_TYPES}");
-        let types: String = self.source.query_value(&types, &[]).await?;
+        let others = format!(
+            "SELECT concat(count(*), ':', sum(writer::text::int8)) FROM (SELECT t.xmin FROM {USER_TYPES} \
+             UNION ALL SELECT xmin FROM pg_extension UNION ALL SELECT xmin FROM pg_depend \
+             WHERE refclassid = 'pg_extension'::regclass AND classid = 'pg_class'::regclass) a (writer)"
+        );
+        let others: String = self.source.query_value(&others, &[]).await?;
         let tables = tables_fingerprint(&mut self.source).await?;
-        Ok(format!("{publication} {tables} {types}"))
+        Ok(format!("{publication} {tables} {others}"))
     }
 
     /// Returns the tables whose rows an upgrade needs, but that the publication lacks. Lists them again only if

@@ -20,8 +20,11 @@ pub(crate) fn advice(view: &VerificationView) -> String {
     let any = |verdict: &str| view.tables.iter().any(|table| table.verdict == verdict);
     let mut fixes = Vec::new();
     if any("uncaptured") {
-        fixes.push("capture the uncaptured tables, or exclude them with `pgcapture source set NAME --exclude TABLE`");
-        fixes.push("in an upgrade, run `upgrade start` with --replica-identity-full for tables without a key, or with --partial for excluded ones");
+        fixes.push(
+            "capture the uncaptured tables (in an upgrade, `upgrade start --replica-identity-full` adds those without a \
+             key), or exclude them with `pgcapture source set NAME --exclude TABLE` (an upgrade then needs \
+             `upgrade start --partial`)",
+        );
     }
     if view.schema.as_ref().is_some_and(|schema| schema.count > 0) {
         fixes.push("change the replica's schema to match the source's");

@@ -45,6 +45,32 @@ async fn refreshes_and_role_changes_after_the_first_checks_are_reported() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_empty_view_that_is_being_refreshed_in_the_source_is_reported() -> Result<()> {
+    let (harness, new) = upgraded().await?;
+    let (node, old) = (&harness.node, &harness.server);
+    let view = "CREATE MATERIALIZED VIEW v AS SELECT 1 AS n WHERE current_setting('app.region', true) = 'eu'";
+    old.sql(view).await?;
+    new.until("SELECT to_regclass('v')", "v").await?;
+    // The switchover refreshes the view after it has compared the definitions.
+    let gate = new.session("postgres").await?;
+    gate.sql("BEGIN READ WRITE; SET LOCAL session_replication_role = replica; COMMENT ON MATERIALIZED VIEW v IS NULL")
+        .await?;
+    let rehearsal = node.start(&format!(
+        "upgrade rehearse shop --no-verify {LONG_DOWNTIME}"
+    ))?;
+    let is_blocked =
+        "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND relation = 'v'::regclass)";
+    new.until(is_blocked, "t").await?;
+    let refresher = old.session("postgres").await?;
+    refresher
+        .sql("BEGIN; SET LOCAL app.region = 'eu'; REFRESH MATERIALIZED VIEW v")
+        .await?;
+    drop(gate);
+    rehearsal.until_output("is locked in the source").await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_late_change_that_the_new_source_would_lack_aborts_the_cutover() -> Result<()> {
     const TABLE: &str = "CREATE TABLE rebuilt (id int PRIMARY KEY)";
     const IS_BLOCKED: &str = "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND \

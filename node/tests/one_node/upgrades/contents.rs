@@ -188,9 +188,16 @@ async fn a_table_that_the_source_does_not_capture_is_reported_at_once() -> Resul
 
     harness.server.sql("CREATE TABLE keyless (n int)").await?;
     let is_warned = |it: &serde_json::Value| it["trouble"].to_string().contains("public.keyless");
-    node.until("replica show shop-upgrade", is_warned)
-        .await
-        .map(drop)
+    node.until("replica show shop-upgrade", is_warned).await?;
+
+    // pg_dump omits the rows of an extension's tables, so an upgrade does not need them.
+    for (action, is_needed) in [("ADD", false), ("DROP", true)] {
+        let alter = format!("ALTER EXTENSION plpgsql {action} TABLE keyless");
+        harness.server.sql(&alter).await?;
+        node.until("replica show shop-upgrade", |it| is_warned(it) == is_needed)
+            .await?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -251,6 +251,28 @@ async fn memberships_that_inherit_on_only_one_server_are_reported() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn memberships_that_allow_set_role_on_only_one_server_are_reported() -> Result<()> {
+    let Some(old) = Server::setup().with_major(16..)? else {
+        return Ok(());
+    };
+    let (harness, new) = servers(old, Server::setup().newer()).await?;
+    let roles = "CREATE ROLE ro; CREATE ROLE gains; CREATE ROLE loses IN ROLE ro; CREATE ROLE same; \
+         GRANT ro TO gains, same WITH SET FALSE";
+    harness.captures(&format!("{roles}; {T}"), "").await?;
+    let node = &harness.node;
+    node.run("upgrade start shop --to $NEW --copy-roles")
+        .await?;
+    let alter = "BEGIN READ WRITE; GRANT ro TO gains WITH SET TRUE; GRANT ro TO loses WITH SET FALSE; COMMIT";
+    new.sql(alter).await?;
+    let report = node.run("upgrade plan shop --to $NEW").await?.stdout;
+    for (role, is_reported) in [("gains", true), ("loses", true), ("same", false)] {
+        let finding = format!("SET FALSE of {role} in ro");
+        assert_eq!(report.contains(&finding), is_reported, "{role}: {report}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn copying_roles_resumes_a_replica_that_has_halted_at_a_new_role() -> Result<()> {
     let (harness, new) = upgrading(T).await?;
     let grant = "CREATE ROLE carol; GRANT SELECT ON t TO carol";
