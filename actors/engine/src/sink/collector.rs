@@ -326,8 +326,13 @@ impl Collector {
         let is_full = open.work.batch.events.len() >= rows
             || open.message_count >= MESSAGES_PER_ROW * rows
             || open.bytes >= bytes;
+        let count = open.work.batch.events.len();
         if is_barrier || is_full {
             self.seal();
+        }
+        // The batch after a full one is probably as large. Growing it step by step would copy its events.
+        if is_full {
+            self.open.work.batch.events.reserve(count + count / 16);
         }
     }
 

@@ -23,6 +23,10 @@ use super::{
 /// Limits a single row that is read from the target. One of PostgreSQL's values can have 1 GiB.
 pub(super) const ROW_BYTES_MAX: usize = 2 << 30;
 
+/// The buffer for a table's rows is sized from this many of them, so that it need not grow repeatedly.
+const SAMPLE_ROWS: usize = 64;
+const ESTIMATE_BYTES_MAX: usize = 32 << 20;
+
 /// How the rows of one schema map to a storage table.
 #[derive(Debug)]
 pub(super) struct Binding {
@@ -47,7 +51,7 @@ pub(super) struct Field {
 pub(super) struct Encoded {
     /// The header, and then the rows.
     pub(super) bytes: Vec<u8>,
-    /// Empty for a log.
+    /// Filled only for a table with a key, and only if a row has an unchanged value.
     pub(super) rows: Vec<EncodedRow>,
     /// The indexes of the fields that hold a placeholder for an unchanged value.
     pub(super) unchanged: Vec<usize>,
@@ -128,44 +132,16 @@ impl Binding {
         nonce: u64,
         bytes_max: usize,
     ) -> Encoded {
-        let mut encoder = RowEncoder {
-            binding: self,
-            values: ValueEncoder::new(years),
-            out: Encoded {
-                bytes: self.header.clone(),
-                ..Encoded::default()
-            },
+        let encode = |lists_rows| {
+            RowEncoder::new(self, years, lists_rows).encode(events, indexes, nonce, bytes_max)
         };
-        let mut part_start = 0;
-        for (position, &index) in indexes.iter().enumerate() {
-            let Some(Event {
-                version,
-                body: Body::Row(row),
-                ..
-            }) = events.get(index)
-            else {
-                continue;
-            };
-            let continues_key_change = row.is_key_change && row.operation != Operation::Delete;
-            if encoder.out.bytes.len() - self.header.len() > bytes_max && !continues_key_change {
-                encoder.out.dropped_parts.push(position - part_start);
-                encoder.out.bytes.truncate(self.header.len());
-                encoder.out.rows.clear();
-                encoder.out.unchanged.clear();
-                part_start = position;
-            }
-            let lengths = (encoder.out.bytes.len(), encoder.out.unchanged.len());
-            let result = match self.layout.is_log() {
-                true => encoder.log_entries(row, *version, nonce.wrapping_add(index as u64)),
-                false => encoder.row(row, *version),
-            };
-            if let Err(reason) = result {
-                encoder.out.bytes.truncate(lengths.0);
-                encoder.out.unchanged.truncate(lengths.1);
-                encoder.out.rejected.push((index, reason));
-            }
+        // Few batches have unchanged values, and the list of rows can be half as large as the rows.
+        let unlisted = encode(false);
+        if unlisted.unchanged.is_empty() {
+            return unlisted;
         }
-        encoder.out
+        drop(unlisted);
+        encode(true)
     }
 
     /// Passes each row to `each`, together with the form in which the storage table would return it.
@@ -175,11 +151,7 @@ impl Binding {
         years: Years,
         each: &mut dyn FnMut(&Row, StoredRow<'_>),
     ) {
-        let mut encoder = RowEncoder {
-            binding: self,
-            values: ValueEncoder::new(years),
-            out: Encoded::default(),
-        };
+        let mut encoder = RowEncoder::new(self, years, false);
         let (key, others) = self.fields.split_at(self.layout.key.len());
         for row in rows {
             encoder.out.bytes.clear();
@@ -201,10 +173,74 @@ impl Binding {
 struct RowEncoder<'a> {
     binding: &'a Binding,
     values: ValueEncoder,
+    /// Whether to fill [`Encoded::rows`].
+    lists_rows: bool,
     out: Encoded,
 }
 
-impl RowEncoder<'_> {
+impl<'a> RowEncoder<'a> {
+    fn new(binding: &'a Binding, years: Years, lists_rows: bool) -> Self {
+        Self {
+            binding,
+            values: ValueEncoder::new(years),
+            lists_rows,
+            out: Encoded::default(),
+        }
+    }
+
+    /// See [`Binding::encode`]. Without `lists_rows`, stops after the first row that has an unchanged value.
+    fn encode(
+        mut self,
+        events: &[Event],
+        indexes: &[usize],
+        nonce: u64,
+        bytes_max: usize,
+    ) -> Encoded {
+        self.out.bytes.clone_from(&self.binding.header);
+        let (header_length, mut part_start) = (self.out.bytes.len(), 0);
+        for (position, &index) in indexes.iter().enumerate() {
+            if position == SAMPLE_ROWS {
+                let row_bytes = (self.out.bytes.len() - header_length) / SAMPLE_ROWS;
+                let estimate = (row_bytes + row_bytes / 8).saturating_mul(indexes.len() - position);
+                self.out
+                    .bytes
+                    .reserve(estimate.min(bytes_max).min(ESTIMATE_BYTES_MAX));
+            }
+            let Some(Event {
+                version,
+                body: Body::Row(row),
+                ..
+            }) = events.get(index)
+            else {
+                continue;
+            };
+            let continues_key_change = row.is_key_change && row.operation != Operation::Delete;
+            if self.out.bytes.len() - header_length > bytes_max && !continues_key_change {
+                self.out.dropped_parts.push(position - part_start);
+                self.out.bytes.truncate(header_length);
+                self.out.rows.clear();
+                self.out.unchanged.clear();
+                part_start = position;
+            }
+            let lengths = (self.out.bytes.len(), self.out.unchanged.len());
+            let result = match self.binding.layout.is_log() {
+                true => self.log_entries(row, *version, nonce.wrapping_add(index as u64)),
+                false => self.row(row, *version),
+            };
+            if let Err(reason) = result {
+                self.out.bytes.truncate(lengths.0);
+                self.out.unchanged.truncate(lengths.1);
+                self.out.rejected.push((index, reason));
+            }
+            if !self.lists_rows && !self.out.unchanged.is_empty() {
+                break;
+            }
+        }
+        // The memory limit counts the length, which is far below the estimate if the first rows were the largest.
+        self.out.bytes.shrink_to(2 * self.out.bytes.len());
+        self.out
+    }
+
     fn row(&mut self, row: &Row, version: Checkpoint) -> Result<(), String> {
         let (start, first_unchanged) = (self.out.bytes.len(), self.out.unchanged.len());
         let (cells, is_delete) = (row.cells(), row.operation == Operation::Delete);
@@ -225,6 +261,9 @@ impl RowEncoder<'_> {
             .bytes
             .extend_from_slice(&version_number(version).to_le_bytes());
         self.out.bytes.extend_from_slice(&[is_delete.into(), 0]);
+        if !self.lists_rows {
+            return Ok(());
+        }
         let follows_delete = self.out.rows.last().is_some_and(|it| {
             let before = self.out.bytes.get(it.bytes.clone());
             it.version == version && before.is_some_and(|bytes| bytes.ends_with(&[1, 0]))
