@@ -79,17 +79,22 @@ build_dynamic() {
     printf '%s\n' "$target/dist/pgcapture"
 }
 
-build_static() {
-    local triple built
-    prepare_dist_build
+# build_for_host RUSTFLAG…: builds the dist profile with these flags, and prints the binary's path.
+build_for_host() {
+    local triple IFS=$'\x1f'
     triple=$(rustc -vV | sed -n 's/^host: //p')
+    # With an explicit --target, the flags do not apply to build scripts and proc macros.
+    CARGO_ENCODED_RUSTFLAGS="$*" cargo build --profile dist --locked -p pgcapture-node --target "$triple" >&2
+    printf '%s\n' "$target/$triple/dist/pgcapture"
+}
+
+build_static() {
+    local built
+    prepare_dist_build
     mkdir -p "$target/package"
     cc -O2 -c deploy/lib/names.c -o "$target/package/names.o"
-    # With an explicit --target, these flags do not apply to build scripts and proc macros.
-    OPENSSL_STATIC=1 LIBZ_SYS_STATIC=1 \
-        CARGO_ENCODED_RUSTFLAGS=$(printf '%s\x1f' -Ctarget-feature=+crt-static)-Clink-arg=$target/package/names.o \
-        cargo build --profile dist --locked -p pgcapture-node --target "$triple" >&2
-    built=$target/$triple/dist/pgcapture
+    built=$(OPENSSL_STATIC=1 LIBZ_SYS_STATIC=1 \
+        build_for_host -Ctarget-feature=+crt-static "-Clink-arg=$target/package/names.o")
     is_static "$built" || fail 1 "$built still needs shared libraries" "readelf -d $built"
     printf '%s\n' "$built"
 }

@@ -49,6 +49,7 @@ check_package_scripts() {
 package_tests() {
     local scratch=$target/quickstart/package-tests
     check_package_scripts
+    check_pgo_workloads "$1"
     if [[ -z ${clean_root:-} ]]; then
         skip_check "packages: the tests need Debian, and root with the right to create namespaces"
         return
