@@ -172,7 +172,7 @@ impl Attempt<'_> {
         let stand_ins = StandIns::start(self.writer.options, &mut self.writer.session);
         self.writer.stand_ins = Box::pin(stand_ins).await?;
         if self.writer.options.upstream.is_some() {
-            self.writer.session.grant_to_owner().await?;
+            self.writer.session.correct_privileges().await?;
         }
         Ok(())
     }

@@ -43,3 +43,22 @@ pub(in crate::postgres) fn grant_to_owner_sql(tables: &[&str]) -> String {
          LOOP EXECUTE format('GRANT %s TO pg_database_owner', privilege); END LOOP; {REVOKE_DEFAULT_WRITES}; END $readers$"
     )
 }
+
+/// Returns a statement that revokes the write privileges that release 0.2 left on the replica's tables and schema. The catalog does
+/// not record a grant's origin, so the statement revokes every write grant that matches the owner's default privileges.
+pub(super) fn revoke_earlier_default_writes_sql() -> String {
+    let names = REPLICA_TABLES.join(",");
+    format!(
+        "DO $writers$ DECLARE statement text; BEGIN FOR statement IN \
+         WITH ours (kind, name, owner, acl) AS (SELECT 'r', oid::regclass::text, relowner, relacl FROM pg_class \
+           WHERE relnamespace = 'pgcapture'::regnamespace AND relname = ANY ('{{{names}}}') \
+          UNION ALL SELECT 'n', 'SCHEMA pgcapture', nspowner, nspacl FROM pg_namespace WHERE nspname = 'pgcapture') \
+         SELECT format('REVOKE %s ON %s FROM %s CASCADE', a.privilege_type, name, \
+          CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END) FROM ours, aclexplode(acl) a \
+         WHERE pg_has_role(owner, 'USAGE') AND a.grantor = owner AND a.grantee <> owner \
+         AND a.privilege_type NOT IN ('SELECT', 'USAGE') AND EXISTS (SELECT FROM pg_default_acl, aclexplode(defaclacl) d \
+          WHERE defaclrole = owner AND defaclobjtype::text = kind AND defaclnamespace IN (0, 'pgcapture'::regnamespace) \
+          AND d.grantee = a.grantee AND d.privilege_type = a.privilege_type) \
+         LOOP EXECUTE statement; END LOOP; END $writers$"
+    )
+}

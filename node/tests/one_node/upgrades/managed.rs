@@ -146,5 +146,16 @@ async fn a_replica_needs_no_temp_for_authors_and_ignores_default_privileges() ->
     assert_eq!(new.value(rights).await?, "ff");
     let may_create = "SELECT has_schema_privilege('other', 'pgcapture', 'CREATE')::text";
     assert_eq!(new.value(may_create).await?, "false");
+
+    // Release 0.2 left the grants from default privileges. An administrator's grant to another role must stay.
+    harness.node.run("replica pause r1").await?;
+    new.sql("GRANT ALL ON pgcapture.sources TO other, own; GRANT ALL ON SCHEMA pgcapture TO other")
+        .await?;
+    harness.node.run("replica resume r1").await?;
+    new.until(may_create, "false").await?;
+    assert_eq!(new.value(rights).await?, "ff");
+    let kept = "SELECT concat(has_table_privilege('other', 'pgcapture.sources', 'SELECT'), \
+         has_table_privilege('own', 'pgcapture.sources', 'INSERT'))";
+    assert_eq!(new.value(kept).await?, "tt");
     Ok(())
 }
