@@ -18,6 +18,7 @@
 
 pub mod apply;
 pub mod catalog;
+pub mod catalog_poll;
 mod config;
 mod connection;
 pub mod copy;

@@ -7,18 +7,14 @@
 //! hold it), the source's OID of each type (kind `type`), and the source's incarnation at that time
 //! (kind `incarnation`), because a switchover changes those OIDs.
 
-use pgcapture_engine::{
-    dump::TableName,
-    tables::{coverage::TableSpec, pattern::TablePattern},
-};
+use pgcapture_engine::tables::pattern::TablePattern;
 
 use crate::postgres::{
-    Config, Connection, PgError, Replication, Row,
+    Config, Connection, PgError, Row,
     apply::readers::grant_to_owner_sql,
-    catalog::{publication_tables, published_tables, tables_fingerprint, unselected_tables},
-    ddl::{DdlRecorder, ddl_capture},
+    catalog::publication_tables,
+    catalog_poll::{CatalogPoll, USER_TYPES, connect},
     event_triggers::create_missing_sql,
-    lock_waits::SHORT_WAITS,
     quote_literal,
 };
 
@@ -27,70 +23,24 @@ use crate::postgres::{
 pub(super) const TYPE_NAME: &str = "coalesce((SELECT e.typname || '[]' FROM pg_catalog.pg_type e \
      WHERE e.oid = t.typelem AND e.typarray = t.oid), t.typname::text)";
 
-const USER_TYPES: &str = "pg_type t JOIN pg_namespace n ON n.oid = t.typnamespace \
-     WHERE t.oid >= 16384 AND n.nspname NOT LIKE 'pg\\_%'";
-
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.source_catalog \
      (kind text, schema text, name text, source_oid oid, omitted name[], PRIMARY KEY (kind, schema, name))";
 
-/// A session that polls the source's catalog.
+/// A logical replica's copy of the catalog of one incarnation of its source.
 #[derive(Debug)]
 pub struct SourceCatalog {
-    source: Connection,
     incarnation: u16,
     /// The fingerprint of the catalog that the replica has a copy of.
     recorded: Option<String>,
-    /// The last list of uncaptured tables, with its fingerprint.
-    uncaptured: Option<(String, Vec<TableName>)>,
 }
 
 impl SourceCatalog {
-    /// Connects to the database that the source has in `incarnation`.
-    pub async fn open(source: &Config, incarnation: u16) -> Result<Self, PgError> {
-        let mut source = connect(source).await?;
-        source.batch_execute(SHORT_WAITS).await?;
-        Ok(Self {
-            source,
+    #[must_use]
+    pub const fn new(incarnation: u16) -> Self {
+        Self {
             incarnation,
             recorded: None,
-            uncaptured: None,
-        })
-    }
-
-    /// Returns whether the publication delivers the source's DDL.
-    pub async fn captures_ddl(&mut self, publication: &str) -> Result<bool, PgError> {
-        let capture = ddl_capture(&mut self.source, publication).await?;
-        Ok(capture.captured_by() != DdlRecorder::Disabled)
-    }
-
-    /// Returns a text that changes whenever the source's tables, publications, types or extensions change.
-    pub async fn fingerprint(&mut self, publication: &str) -> Result<String, PgError> {
-        let others = format!(
-            "SELECT concat(count(*), ':', sum(writer::text::int8)) FROM (SELECT t.xmin FROM {USER_TYPES} \
-             UNION ALL SELECT xmin FROM pg_extension UNION ALL SELECT xmin FROM pg_depend \
-             WHERE refclassid = 'pg_extension'::regclass AND classid = 'pg_class'::regclass) a (writer)"
-        );
-        let others: String = self.source.query_value(&others, &[]).await?;
-        let tables = tables_fingerprint(&mut self.source).await?;
-        Ok(format!("{publication} {tables} {others}"))
-    }
-
-    /// Returns the tables whose rows an upgrade needs, but that the publication lacks. Lists them again only if
-    /// `fingerprint` has changed.
-    pub async fn uncaptured_tables(
-        &mut self,
-        publication: &str,
-        fingerprint: &str,
-    ) -> Result<Vec<TableName>, PgError> {
-        if let Some((_, tables)) = self.uncaptured.as_ref().filter(|it| it.0 == fingerprint) {
-            return Ok(tables.clone());
         }
-        let source = &mut self.source;
-        let (publication, all) = published_tables(source, publication).await?;
-        let no_selection = TableSpec::default();
-        let tables = unselected_tables(source, publication.as_ref(), &no_selection, &all).await?;
-        self.uncaptured = Some((fingerprint.to_owned(), tables.clone()));
-        Ok(tables)
     }
 
     /// Updates the replica's copy if `fingerprint` has changed. The replica holds the tables
@@ -98,6 +48,7 @@ impl SourceCatalog {
     /// `pgcapture` schema yet. If a table of the source is locked, the update is left to a later call.
     pub async fn sync(
         &mut self,
+        poll: &mut CatalogPoll,
         replica: &Config,
         publication: &str,
         held: &[TablePattern],
@@ -111,8 +62,8 @@ impl SourceCatalog {
         if !replica.query_value::<bool>(is_ours, &[]).await? {
             return Ok(false);
         }
-        let sql = catalog_sql(self.source.server_version());
-        let rows = match self.source.query(&sql, &[&publication]).await {
+        let sql = catalog_sql(poll.source.server_version());
+        let rows = match poll.source.query(&sql, &[&publication]).await {
             // `DETACH PARTITION … FINALIZE` holds its lock while it waits for this query's snapshot.
             Err(error) if error.is_lock_conflict() => return Ok(true),
             rows => rows?,
@@ -153,11 +104,6 @@ pub(super) async fn is_recorded(
         && replica
             .query_value(is_current, &[&u32::from(incarnation)])
             .await?)
-}
-
-async fn connect(config: &Config) -> Result<Connection, PgError> {
-    let config = config.clone().with_application_name("pgcapture/catalog");
-    Connection::connect(&config, Replication::Off).await
 }
 
 /// Returns the query for the rows to record. `$1` is the publication's name.

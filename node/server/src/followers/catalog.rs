@@ -3,7 +3,10 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use pgcapture_actors::{consensus::Consensus, postgres::dump::SourceCatalog};
+use pgcapture_actors::{
+    consensus::Consensus,
+    postgres::{catalog_poll::CatalogPoll, dump::SourceCatalog},
+};
 use pgcapture_engine::{
     backoff::Backoff, cluster::Follower, codes::dump_source::REPLICA_UNREACHABLE, dump::TableName,
 };
@@ -71,8 +74,8 @@ impl CatalogPoller {
         loop {
             let polled = sources.with_incarnation(&follower.source)?;
             let (source, incarnation) = &polled;
-            let mut catalog =
-                SourceCatalog::open(&sources.connection_of(source)?, *incarnation).await?;
+            let mut catalog = CatalogPoll::open(&sources.connection_of(source)?).await?;
+            let mut copy = SourceCatalog::new(*incarnation);
             while sources.with_incarnation(&follower.source)? == polled {
                 let started = Instant::now();
                 let poll = async {
@@ -87,7 +90,7 @@ impl CatalogPoller {
                     let fingerprint = catalog.fingerprint(publication).await?;
                     self.find_uncaptured(&mut catalog, publication, &fingerprint)
                         .await?;
-                    let synced = catalog.sync(&replica, publication, &held, fingerprint);
+                    let synced = copy.sync(&mut catalog, &replica, publication, &held, fingerprint);
                     Ok::<_, SourceError>(synced.await?)
                 };
                 let synced = timeout(POLL_TIMEOUT, Box::pin(poll)).await;
@@ -108,7 +111,7 @@ impl CatalogPoller {
 
     async fn find_uncaptured(
         &self,
-        catalog: &mut SourceCatalog,
+        catalog: &mut CatalogPoll,
         publication: &str,
         fingerprint: &str,
     ) -> Result<(), SourceError> {
