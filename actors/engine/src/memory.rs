@@ -50,6 +50,32 @@ const CAPTURE_BUFFER_BYTES_MIN: usize = 256 << 10;
 /// Smaller batches would save little memory, and cost a request or a file each.
 const SINK_BATCH_BYTES_MIN: usize = 256 << 10;
 
+/// A cache miss costs a reader one read and one decompression, so a large tail cache pays off only for many readers.
+const TAIL_CACHE_BYTES_PER_READER: usize = 2 << 20;
+
+/// The open readers of an embedded change log.
+#[derive(Clone, Copy, Debug)]
+pub struct LogReaders {
+    pub total: usize,
+    /// The readers that read the files instead of the tail cache.
+    pub lagging: usize,
+}
+
+impl LogReaders {
+    /// Returns how much of its `share` of the memory the tail cache uses. A reader at the tail is about to read the
+    /// last group commit, which has `group_bytes`.
+    #[must_use]
+    pub fn tail_cache_bytes(self, share: usize, group_bytes: usize) -> usize {
+        let awaited = if self.total > self.lagging {
+            group_bytes
+        } else {
+            0
+        };
+        let recent = TAIL_CACHE_BYTES_PER_READER.saturating_mul(self.total.max(1));
+        share.min(recent.saturating_add(awaited))
+    }
+}
+
 /// A node's memory limit in bytes, and the limits that derive from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryLimit(pub usize);
@@ -492,5 +518,14 @@ mod tests {
         let rest = vec![stalled("active", 1, 0, false), stalled("sink", 60, 0, true)];
         assert_eq!(choose_evictions(rest, 1), ["sink"]);
         assert_eq!(stall_allowed(u32::MAX), STALL_MAX);
+    }
+
+    #[test]
+    fn a_tail_cache_grows_with_its_readers_and_keeps_an_awaited_group() {
+        let mib = |total, lagging| {
+            LogReaders { total, lagging }.tail_cache_bytes(16 << 20, 5 << 20) >> 20
+        };
+        assert_eq!([0, 1, 3, 9].map(|all| mib(all, all)), [2, 2, 6, 16]);
+        assert_eq!([mib(1, 0), mib(3, 2), mib(9, 0)], [7, 11, 16]);
     }
 }

@@ -104,8 +104,8 @@ pub struct EmbeddedLogOptions {
     /// must resend after a crash. The default of 32 MiB is about 80 ms of writes at 400 MB/s,
     /// enough to keep group commit busy.
     pub queue_bytes_max: usize,
-    /// Bytes of the newest batches kept in memory for readers at the tail. With the default of 16
-    /// MiB, a reader that lags by up to about 50,000 changes needs no disk access.
+    /// Maximum size of the newest batches that are kept in memory for readers at the tail. The default
+    /// of 16 MiB is about 50,000 changes. A change log with few readers keeps less.
     pub tail_cache_bytes: usize,
     /// The node's memory budget, which also limits the queues and tail caches of all change logs
     /// together.
@@ -182,6 +182,7 @@ impl EmbeddedLog {
             cache: Mutex::new(TailCache::new(tail.offset, options.tail_cache_bytes)),
             metrics: LogMetrics::new(&options.source),
             is_low_on_space: AtomicBool::new(false),
+            readers: Arc::default(),
             file_readers: Arc::default(),
             pieces: SharedReads::new(|_| true),
             memory: options.memory.clone(),

@@ -43,6 +43,8 @@ pub(super) struct EmbeddedReader {
     reading: Option<SharedRead<Piece>>,
     /// The budget that reads wait for, if the reader is throttled.
     throttle: Option<MemoryBudget>,
+    /// A clone of [`Shared::readers`].
+    _reader_guard: Arc<()>,
     /// A clone of [`Shared::file_readers`], held while this reader reads from the files.
     file_reader_guard: Option<Arc<()>>,
 }
@@ -55,6 +57,7 @@ impl EmbeddedReader {
     ) -> Self {
         Self {
             tail: shared.tail.clone(),
+            _reader_guard: Arc::clone(&shared.readers),
             shared,
             position,
             ready: VecDeque::new(),

@@ -56,6 +56,8 @@ pub(super) struct Shared {
     pub(super) metrics: LogMetrics,
     /// Whether free disk space is below the target.
     pub(super) is_low_on_space: AtomicBool,
+    /// Each open reader holds a clone, so the reference count gives their number.
+    pub(super) readers: Arc<()>,
     /// Each reader that is reading from the files holds a clone, so the reference count gives their
     /// number.
     pub(super) file_readers: Arc<()>,

@@ -23,6 +23,7 @@ use pgcapture_engine::{
     codes,
     delivery::ledger::Cursor,
     log::retention::{Retention, Shortage},
+    memory::LogReaders,
     slot::confirm::Origin,
 };
 use tokio::sync::watch;
@@ -124,8 +125,8 @@ impl Writer {
             if retention_checked_at.elapsed() >= RETENTION_INTERVAL {
                 retention_checked_at = Instant::now();
                 self.retain(false);
-                // This tail cache's share of the node's memory shrinks when other change logs are opened.
-                self.shared.cache().shrink_to(self.cache_share.bytes());
+                // The limit falls when readers are closed, or when other change logs are opened.
+                self.shared.cache().shrink_to(self.cache_bytes_max(0));
             }
             if closing {
                 if let Err(error) = self.segments.active.mark() {
@@ -216,7 +217,7 @@ impl Writer {
     fn publish(&mut self, ends: Vec<u64>, orders: &mut VecDeque<WriterCommand>, tail: &mut Tail) {
         let (mut number, mut oldest, mut first) = (0, None, None);
         {
-            let mut cache = self.shared.cache();
+            let (mut cache, mut group_bytes) = (self.shared.cache(), 0);
             for end in ends {
                 let Some(WriterCommand::Append(accepted)) = orders.pop_front() else {
                     break;
@@ -230,9 +231,10 @@ impl Writer {
                 tail.offset = end;
                 number = accepted.number;
                 oldest.get_or_insert(accepted.since);
+                group_bytes += batch.entries.len();
                 cache.push(end, batch);
             }
-            cache.shrink_to(self.cache_share.bytes());
+            cache.shrink_to(self.cache_bytes_max(group_bytes));
         }
         if let Some(first) = first {
             self.shared.earliest().get_or_insert(first);
@@ -246,6 +248,14 @@ impl Writer {
         if let Some(last) = tail.last {
             metrics.durable_lsn.set(last.lsn.0 as f64);
         }
+    }
+
+    fn cache_bytes_max(&self, group_bytes: usize) -> usize {
+        let readers = LogReaders {
+            total: Arc::strong_count(&self.shared.readers) - 1,
+            lagging: Arc::strong_count(&self.shared.file_readers) - 1,
+        };
+        readers.tail_cache_bytes(self.cache_share.bytes(), group_bytes)
     }
 
     /// Starts a segment with the epoch of `tail` and space for a block of `needed` bytes.
