@@ -114,6 +114,8 @@ pub struct Collector {
     transaction_id: Option<u32>,
     /// The newest dump of the subscription. Its begin marks precede its rows.
     dump: DumpId,
+    /// The capacity that the batch after a full one gets with its first row. Growing it step by step would copy its events.
+    expected_events: usize,
     open: OpenWork,
     sealed: VecDeque<Work>,
     last_rejected_range: Option<u32>,
@@ -171,6 +173,7 @@ impl Collector {
             position,
             transaction_id: None,
             dump: DumpId::default(),
+            expected_events: 0,
             open: OpenWork::default(),
             sealed: VecDeque::new(),
             last_rejected_range: None,
@@ -330,9 +333,8 @@ impl Collector {
         if is_barrier || is_full {
             self.seal();
         }
-        // The batch after a full one is probably as large. Growing it step by step would copy its events.
         if is_full {
-            self.open.work.batch.events.reserve(count + count / 16);
+            self.expected_events = count + count / 16;
         }
     }
 
@@ -556,7 +558,9 @@ impl Collector {
     fn add_row(&mut self, message: &Message, row: Option<Row>) {
         if let Some(row) = row {
             let event = self.event(message, Body::Row(row));
-            self.open.work.batch.events.push(event);
+            let events = &mut self.open.work.batch.events;
+            events.reserve(mem::take(&mut self.expected_events));
+            events.push(event);
         }
     }
 
