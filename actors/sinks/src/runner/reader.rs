@@ -19,6 +19,7 @@ use pgcapture_engine::{
 };
 use tokio::{
     sync::{mpsc, watch},
+    task::yield_now,
     time::{Instant, sleep_until},
 };
 
@@ -107,6 +108,10 @@ pub(super) async fn read(
             }
         }
         if let Some(bytes) = arrived.transpose()? {
+            // The writer shares this task. In a backlog, the writer would otherwise wait until the next batch is full.
+            if is_writing {
+                yield_now().await;
+            }
             permit = subscription.take_permit();
             let malformed =
                 |error: MalformedBatch| SinkError::new(&sink::NO_STREAM, error.to_string());

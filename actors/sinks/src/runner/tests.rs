@@ -21,6 +21,7 @@ use pgcapture_engine::{
         allow::Destination,
         event::{Batch, Batching, Body},
         progress::Progress,
+        request::Request,
         settings::{Format, Settings},
         table::Table,
     },
@@ -30,7 +31,7 @@ use pgcapture_proto::{
     pgcapture::{self as wire, CaptureMessage, TableSchema},
 };
 use prost::Message as _;
-use tokio::time::sleep;
+use tokio::{sync::Notify, time::sleep};
 
 use super::*;
 use crate::{
@@ -58,11 +59,14 @@ struct World {
     last_lsn: u64,
     delivered: u64,
     acked: u64,
+    /// The value of `delivered` at the start of each write.
+    delivered_at_writes: Vec<u64>,
     responses: VecDeque<Response>,
     /// The LSNs of the rows in the target.
     rows: Vec<u64>,
     position: Option<Checkpoint>,
     progress: Options,
+    progress_notify: Arc<Notify>,
     /// The dump that every resync gets.
     dump: Option<Arc<Dump>>,
     denies_dump_ends: bool,
@@ -156,6 +160,8 @@ impl Connector for Shared {
 impl Sink for Shared {
     async fn write(&mut self, batch: &Arc<Batch>) -> Result<(), WriteError> {
         let mut world = self.world();
+        let delivered = world.delivered;
+        world.delivered_at_writes.push(delivered);
         let failed = |code| Err(SinkError::new(code, "scripted").into());
         if world.denies_dump_ends
             && batch
@@ -268,6 +274,11 @@ impl Host for Shared {
 
     fn progress(&self) -> Progress {
         Progress::parse(&self.world().progress)
+    }
+
+    async fn progress_changed(&self) {
+        let notify = Arc::clone(&self.world().progress_notify);
+        notify.notified().await;
     }
 
     async fn save(&self, changes: OptionChanges) -> Result<(), SinkError> {
@@ -505,4 +516,33 @@ async fn a_closed_gate_flushes_the_earlier_changes_and_holds_the_later_ones() {
         assert_eq!(move_gate(None).await, (Vec::from_iter(1..10), 9));
     };
     tokio::join!(biased; steps, shared.run(&[("flush_interval", "15m")]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn in_a_backlog_a_write_starts_before_the_next_batch_is_full() {
+    let shared = Shared::new(40, []);
+    shared.run(&[("batch_rows", "20")]).await;
+    let world = shared.world();
+    assert_eq!(world.rows, Vec::from_iter(1..=40));
+    let delivered = world.delivered_at_writes[0];
+    assert!((20..=22).contains(&delivered), "{delivered}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_sink_starts_a_requested_dump_before_its_next_poll() {
+    let shared = Shared::new(0, []);
+    let mut dump = finished_dump(Lsn(1));
+    dump.state = DumpState::Active;
+    shared.world().dump = Some(Arc::new(dump));
+    let request = async {
+        sleep(RESYNC_POLL_INTERVAL / 4).await;
+        let requests = vec![Request::new(None, "requested", Lsn::ZERO, true)];
+        let changes = shared.progress().add(requests, 1);
+        shared.save(changes).await.unwrap();
+        shared.world().progress_notify.notify_one();
+        sleep(RESYNC_POLL_INTERVAL / 4).await;
+        shared.progress().claim.is_some()
+    };
+    let (_, has_started) = tokio::join!(shared.run(&[]), request);
+    assert!(has_started);
 }
