@@ -1,6 +1,13 @@
 //! Encodes the row events of one table for its storage table.
 
-use std::{collections::BTreeSet, ops::Range, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use pgcapture_engine::{
     checkpoint::Checkpoint,
@@ -36,6 +43,8 @@ pub(super) struct Binding {
     pub(super) fields: Vec<Field>,
     /// The names and types with which an insert starts, so that the server checks them.
     pub(super) header: Vec<u8>,
+    /// Whether any row so far had an unchanged value.
+    has_seen_unchanged: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -117,6 +126,7 @@ impl Binding {
         Self {
             fields: fields.collect(),
             header: header(&layout),
+            has_seen_unchanged: AtomicBool::new(false),
             table,
             layout,
         }
@@ -135,12 +145,14 @@ impl Binding {
         let encode = |lists_rows| {
             RowEncoder::new(self, years, lists_rows).encode(events, indexes, nonce, bytes_max)
         };
-        // Few batches have unchanged values, and the list of rows can be half as large as the rows.
-        let unlisted = encode(false);
-        if unlisted.unchanged.is_empty() {
-            return unlisted;
+        // Few tables have unchanged values, and the list of rows can be half as large as the rows.
+        if !self.has_seen_unchanged.load(Ordering::Relaxed) {
+            let unlisted = encode(false);
+            if unlisted.unchanged.is_empty() {
+                return unlisted;
+            }
+            self.has_seen_unchanged.store(true, Ordering::Relaxed);
         }
-        drop(unlisted);
         encode(true)
     }
 
@@ -235,6 +247,9 @@ impl<'a> RowEncoder<'a> {
             if !self.lists_rows && !self.out.unchanged.is_empty() {
                 break;
             }
+        }
+        if self.out.unchanged.is_empty() {
+            self.out.rows = Vec::new();
         }
         // The memory limit counts the length, which is far below the estimate if the first rows were the largest.
         self.out.bytes.shrink_to(2 * self.out.bytes.len());

@@ -93,9 +93,13 @@ pub(super) async fn open(
 #[async_trait]
 impl Sink for Writer {
     async fn write(&mut self, batch: &Arc<Batch>) -> Result<(), WriteError> {
-        self.claim
-            .verify(&self.client, &self.config.database)
-            .await?;
+        // Reserve half of the memory for the target rows that are read to fill in unchanged values.
+        let bytes_max = self.output_bytes_max / 2;
+        let groups = Vec::from_iter(rows_by_table(batch).into_iter().map(Arc::from));
+        let ((), mut first) = tokio::try_join!(
+            self.claim.verify(&self.client, &self.config.database),
+            self.encode_if_ready(batch, groups.first(), bytes_max),
+        )?;
         let mut rejected = Vec::new();
         for (index, event) in batch.events.iter().enumerate() {
             match &event.body {
@@ -110,12 +114,13 @@ impl Sink for Writer {
                 Body::DumpEnd(name) => self.end_dump(name, event.version).await?,
             }
         }
-        // Reserve half of the memory for the target rows that are read to fill in unchanged values.
-        let (mut tables, bytes_max) = (Vec::new(), self.output_bytes_max / 2);
-        let mut room = bytes_max;
-        for indexes in rows_by_table(batch) {
-            let indexes = Arc::from(indexes);
-            if let Some((binding, mut encoded)) = self.encode(batch, &indexes, bytes_max).await? {
+        let (mut tables, mut room) = (Vec::new(), bytes_max);
+        for indexes in groups {
+            let encoded = match first.take() {
+                None => self.encode(batch, &indexes, bytes_max).await?,
+                ready => ready,
+            };
+            if let Some((binding, mut encoded)) = encoded {
                 rejected.append(&mut encoded.rejected);
                 tables.push(TableRows::new(binding, &indexes, encoded, &mut room));
             }
@@ -173,6 +178,14 @@ fn rows_by_table(batch: &Batch) -> Vec<Vec<usize>> {
         }
     }
     groups
+}
+
+fn first_row<'a>(batch: &'a Batch, indexes: &[usize]) -> Option<(&'a Event, &'a Arc<Table>)> {
+    let event = batch.events.get(*indexes.first()?)?;
+    let Body::Row(row) = &event.body else {
+        return None;
+    };
+    Some((event, &row.table))
 }
 
 impl Writer {
@@ -236,6 +249,11 @@ impl Writer {
         self.catalog.store(layout, defaults).await
     }
 
+    fn binding_of(&self, table: &Arc<Table>) -> Option<Arc<Binding>> {
+        let binding = self.bindings.get(&table.name);
+        binding.filter(|it| Arc::ptr_eq(&it.table, table)).cloned()
+    }
+
     /// Returns the mapping of a schema's rows to their storage table. Returns `None` for deletes that
     /// have nothing to delete, or that a resync replaces.
     async fn bind(
@@ -244,12 +262,8 @@ impl Writer {
         event: &Event,
     ) -> Result<Option<Arc<Binding>>, SinkError> {
         let name = &table.name;
-        if let Some(binding) = self
-            .bindings
-            .get(name)
-            .filter(|it| Arc::ptr_eq(&it.table, table))
-        {
-            return Ok(Some(Arc::clone(binding)));
+        if let Some(binding) = self.binding_of(table) {
+            return Ok(Some(binding));
         }
         check::table(table, &self.config)?;
         let stored = self.catalog.get(name);
@@ -277,6 +291,23 @@ impl Writer {
         Ok(binding)
     }
 
+    /// Like [`Self::encode`], but returns `None` instead of changing the target. It can therefore run while the claim
+    /// is being verified.
+    async fn encode_if_ready(
+        &self,
+        batch: &Arc<Batch>,
+        indexes: Option<&Arc<[usize]>>,
+        bytes_max: usize,
+    ) -> Result<Option<(Arc<Binding>, Encoded)>, SinkError> {
+        let first = indexes.and_then(|it| first_row(batch, it));
+        let binding = first.and_then(|(_, table)| self.binding_of(table));
+        let Some((binding, indexes)) = binding.zip(indexes) else {
+            return Ok(None);
+        };
+        let encoded = insert::encode(&binding, batch, indexes, self.years, bytes_max).await?;
+        Ok(encoded.null_slots.is_empty().then_some((binding, encoded)))
+    }
+
     /// Encodes the rows of one table, and makes columns nullable as the rows require.
     async fn encode(
         &mut self,
@@ -284,17 +315,10 @@ impl Writer {
         indexes: &Arc<[usize]>,
         bytes_max: usize,
     ) -> Result<Option<(Arc<Binding>, Encoded)>, SinkError> {
-        let first = indexes.first().and_then(|index| batch.events.get(*index));
-        let Some(
-            event @ Event {
-                body: Body::Row(row),
-                ..
-            },
-        ) = first
-        else {
+        let Some((event, table)) = first_row(batch, indexes) else {
             return Ok(None);
         };
-        let Some(mut binding) = self.bind(&row.table, event).await? else {
+        let Some(mut binding) = self.bind(table, event).await? else {
             return Ok(None);
         };
         // Each round makes at least one more column nullable.
