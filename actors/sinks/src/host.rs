@@ -57,9 +57,6 @@ pub trait Host: Access {
 
     fn progress(&self) -> Progress;
 
-    /// Waits until [`Self::progress`] differs from its value at the start of the wait. Cancellation-safe.
-    async fn progress_changed(&self);
-
     /// Commits changes to the sink's progress spec.
     async fn save(&self, changes: OptionChanges) -> Result<(), SinkError>;
 

@@ -39,7 +39,7 @@ pub use self::{
 use self::{reader::Order, resync::Resync, retry::Retry, target::TargetWriter};
 use crate::{definition::Definition, host::Host};
 
-/// How often the writer checks for resync requests and for the end of their dump. An idle writer notices a request at once.
+/// How often the writer checks for resync requests and for the end of their dump.
 const RESYNC_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs a sink until it halts. Dropping the future stops the sink and loses nothing.
@@ -109,12 +109,11 @@ async fn run_session(
     let resync = Resync::new(Arc::clone(host), status.clone());
     tokio::select! {
         end = reader::read(subscription, collector, host.as_ref(), gate, writer, status) => end,
-        end = write(host.as_ref(), target, resync, retry, work, acks_tx) => end,
+        end = write(target, resync, retry, work, acks_tx) => end,
     }
 }
 
 async fn write(
-    host: &dyn Host,
     target: &mut TargetWriter,
     mut resync: Resync,
     retry: &mut Retry,
@@ -132,7 +131,6 @@ async fn write(
                 retry.is_large_write_pending = false;
                 acks.send(ack).await.map_err(|_| reader::stopped())?;
             }
-            () = host.progress_changed() => polls.reset_immediately(),
             _ = polls.tick() => {
                 resync.advance(target, retry).await?;
                 target.save_position().await?;

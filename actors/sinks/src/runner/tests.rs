@@ -21,7 +21,6 @@ use pgcapture_engine::{
         allow::Destination,
         event::{Batch, Batching, Body},
         progress::Progress,
-        request::Request,
         settings::{Format, Settings},
         table::Table,
     },
@@ -31,7 +30,7 @@ use pgcapture_proto::{
     pgcapture::{self as wire, CaptureMessage, TableSchema},
 };
 use prost::Message as _;
-use tokio::{sync::Notify, time::sleep};
+use tokio::time::sleep;
 
 use super::*;
 use crate::{
@@ -66,7 +65,6 @@ struct World {
     rows: Vec<u64>,
     position: Option<Checkpoint>,
     progress: Options,
-    progress_notify: Arc<Notify>,
     /// The dump that every resync gets.
     dump: Option<Arc<Dump>>,
     denies_dump_ends: bool,
@@ -274,11 +272,6 @@ impl Host for Shared {
 
     fn progress(&self) -> Progress {
         Progress::parse(&self.world().progress)
-    }
-
-    async fn progress_changed(&self) {
-        let notify = Arc::clone(&self.world().progress_notify);
-        notify.notified().await;
     }
 
     async fn save(&self, changes: OptionChanges) -> Result<(), SinkError> {
@@ -526,23 +519,4 @@ async fn in_a_backlog_a_write_starts_before_the_next_batch_is_full() {
     assert_eq!(world.rows, Vec::from_iter(1..=40));
     let delivered = world.delivered_at_writes[0];
     assert!((20..=22).contains(&delivered), "{delivered}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_idle_sink_starts_a_requested_dump_before_its_next_poll() {
-    let shared = Shared::new(0, []);
-    let mut dump = finished_dump(Lsn(1));
-    dump.state = DumpState::Active;
-    shared.world().dump = Some(Arc::new(dump));
-    let request = async {
-        sleep(RESYNC_POLL_INTERVAL / 4).await;
-        let requests = vec![Request::new(None, "requested", Lsn::ZERO, true)];
-        let changes = shared.progress().add(requests, 1);
-        shared.save(changes).await.unwrap();
-        shared.world().progress_notify.notify_one();
-        sleep(RESYNC_POLL_INTERVAL / 4).await;
-        shared.progress().claim.is_some()
-    };
-    let (_, has_started) = tokio::join!(shared.run(&[]), request);
-    assert!(has_started);
 }

@@ -20,7 +20,7 @@ use pgcapture_actors::{
 };
 use pgcapture_cluster::{owners::OwnerGuard, resolver::uri_of};
 use pgcapture_engine::{
-    cluster::{Dump, DumpOptions, OptionChanges, SecretRef, SpecId, State},
+    cluster::{Dump, DumpOptions, OptionChanges, SecretRef},
     codes::{self, ErrorCode, sink},
     delivery::ledger::{Ack, Capacity},
     dump::{DumpId, TableName},
@@ -253,18 +253,6 @@ impl Host for NodeHost {
 
     fn progress(&self) -> Progress {
         spec::progress(&self.services.state(), &self.sink.name)
-    }
-
-    async fn progress_changed(&self) {
-        let (mut states, known) = (self.services.consensus.state(), self.services.state());
-        let id = SpecId::new(PROGRESS_KIND, &self.sink.name);
-        let is_changed = |state: &Arc<State>| {
-            !Arc::ptr_eq(state, &known) && state.specs.get(&id) != known.specs.get(&id)
-        };
-        let has_stopped = states.wait_for(is_changed).await.is_err();
-        if has_stopped {
-            std::future::pending::<()>().await;
-        }
     }
 
     /// The commit runs in a task that holds the lock until the outcome is known. A command that has
