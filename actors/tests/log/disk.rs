@@ -309,6 +309,44 @@ async fn a_batch_larger_than_a_segment_and_the_queue_is_accepted() {
     }
 }
 
+/// Appends 5 MiB while `open_count` of four readers are open, hides the files, and returns whether a reader still gets
+/// the first batch.
+async fn is_first_batch_cached(open_count: usize) -> bool {
+    let parent = tempfile::tempdir().unwrap();
+    let directory = parent.path().join("log");
+    let options = EmbeddedLogOptions {
+        tail_cache_bytes: 16 << 20,
+        ..options()
+    };
+    let log = EmbeddedLog::open(&directory, options).unwrap();
+    let mut writer = log.open_writer(Epoch(1)).await.unwrap();
+    let mut readers = Vec::new();
+    for _ in 0..4 {
+        readers.push(log.open_reader(Start::Latest).await.unwrap());
+    }
+    readers.truncate(open_count);
+    let (mut number, mut bytes) = (0, 0);
+    while bytes < 5 << 20 {
+        number += 1;
+        let batch = transaction(number, 1000);
+        bytes += batch.entries.len();
+        writer.append(batch).await.unwrap();
+        writer.flush().await.unwrap();
+    }
+    fs::rename(&directory, parent.path().join("elsewhere")).unwrap();
+    match readers[0].try_next().await {
+        Ok(Some(_)) => true,
+        Err(LogError::Io { .. }) => false,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn the_tail_cache_keeps_two_mebibytes_for_each_open_reader() {
+    assert!(is_first_batch_cached(3).await);
+    assert!(!is_first_batch_cached(2).await);
+}
+
 #[tokio::test]
 async fn a_failed_write_stops_the_log_and_loses_nothing_durable() {
     let parent = tempfile::tempdir().unwrap();

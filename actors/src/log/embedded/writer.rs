@@ -125,8 +125,10 @@ impl Writer {
             if retention_checked_at.elapsed() >= RETENTION_INTERVAL {
                 retention_checked_at = Instant::now();
                 self.retain(false);
-                // The limit falls when readers are closed, or when other change logs are opened.
-                self.shared.cache().shrink_to(self.cache_bytes_max(0));
+                // The limit falls when readers are closed, or when other change logs are opened. A write applies it too.
+                if idle {
+                    self.shared.cache().shrink_to(self.cache_bytes_max(0));
+                }
             }
             if closing {
                 if let Err(error) = self.segments.active.mark() {
