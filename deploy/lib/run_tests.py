@@ -270,7 +270,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("artifacts", type=Path, help="output of cargo test --no-run --message-format json")
     parser.add_argument("log", type=Path, help="path of the log files, without the extension")
-    parser.add_argument("--jobs", type=int, default=4, help="number of tests that run at once")
+    parser.add_argument("--jobs", type=int, default=5, help="number of tests that run at once")
     parser.add_argument("--groups", type=Path, default=Path(__file__).with_name("test-groups.txt"))
     parser.add_argument("--only", default="", help="run only the tests whose name contains this text")
     parser.add_argument("--skip", action="append", default=[], help="omit the tests whose name contains this text")

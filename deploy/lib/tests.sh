@@ -101,7 +101,7 @@ build_tests() {
 
 # run_binaries NAME OPTIONS…: runs the test binaries with run_tests.py, and saves their output for the counts.
 run_binaries() {
-    python3 deploy/lib/run_tests.py "$logs/artifacts.json" "$logs/$1" --jobs "${PGCAPTURE_TEST_JOBS:-4}" "${@:2}"
+    python3 deploy/lib/run_tests.py "$logs/artifacts.json" "$logs/$1" --jobs "${PGCAPTURE_TEST_JOBS:-5}" "${@:2}"
 }
 
 documentation_tests() {
@@ -172,7 +172,7 @@ cargo_steps() {
         cargo doc --workspace --lib --no-deps --locked
 }
 
-# Runs the tests that are written in Python, side by side. Their clusters, Prometheus and Chromium use CPU time for as
+# Runs the tests of the Python client and of the alerts, side by side. Their clusters and Prometheus use CPU time for as
 # long as they run, as Pulsar does in the Rust tests. The two sets therefore cost less one after the other.
 # Sets `has_failed` on a failure.
 installation_steps() {
@@ -182,9 +182,7 @@ installation_steps() {
     started[client]=$job
     start_job step "tests of the alerts, the dashboard and the Helm chart" operations_tests >"$logs/operations" 2>&1
     started[operations]=$job
-    start_job step "tests of the console" console_tests >"$logs/console" 2>&1
-    started[console]=$job
-    for name in client operations console; do
+    for name in client operations; do
         await_job "${started[$name]}" || has_failed=true
         cat "$logs/$name" >&2
     done
@@ -193,28 +191,30 @@ installation_steps() {
 # test_steps OPTIONS…: runs the tests and `cargo_steps` side by side. Both run to their end, even if the other fails.
 # Sets `has_failed` on a failure.
 test_steps() {
-    local bin other_majors=() cargo_job packages_job
+    local bin name other_majors=() names=(cargo-steps)
+    local -A beside
     for bin in "${PGCAPTURE_PG_OLDER_BIN:-}" "${PGCAPTURE_PG_NEWER_BIN:-}"; do
         if [[ -n $bin ]]; then other_majors+=(--also-on "$(postgres_major "$bin")" "$bin"); fi
     done
     start_job cargo_steps >"$logs/cargo-steps" 2>&1
-    cargo_job=$job
+    beside[cargo-steps]=$job
     if ! $fast; then
-        # These tests use one core at most, so the Rust tests do not wait for them.
+        # These two sets use one core at most, so the Rust tests do not wait for them.
         start_job step "tests of the packages" package_tests "$target/$profile/pgcapture" >"$logs/packages" 2>&1
-        packages_job=$job
+        beside[packages]=$job
+        start_job step "tests of the console" console_tests >"$logs/console" 2>&1
+        beside[console]=$job
+        names+=(packages console)
         installation_steps
     fi
     start_job step "tests: unit, property, contract, end to end, examples" \
         run_binaries tests --skip "$quickstart_test" "${other_majors[@]}" "$@"
     await_job "$job" || has_failed=true
     say "waiting for the steps that ran beside the tests; their output follows"
-    await_job "$cargo_job" || has_failed=true
-    cat "$logs/cargo-steps" >&2
-    if ! $fast; then
-        await_job "$packages_job" || has_failed=true
-        cat "$logs/packages" >&2
-    fi
+    for name in "${names[@]}"; do
+        await_job "${beside[$name]}" || has_failed=true
+        cat "$logs/$name" >&2
+    done
 }
 
 # skipped_tests: prints a line for each test of each run that reported itself as skipped (deploy/harness/src/skip.rs).
