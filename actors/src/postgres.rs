@@ -41,6 +41,7 @@ mod replication;
 mod row;
 mod row_columns;
 pub mod schema;
+pub mod schema_owners;
 mod secret;
 pub mod sequences;
 mod slot_copy;

@@ -20,6 +20,7 @@ use super::{
     catalog::{SCHEMAS, stand_in_name},
     quote_ident, quote_literal,
     row::only,
+    schema_owners::find_untrusted,
 };
 
 /// The query for object fingerprints, run on both the source and the replica.
@@ -219,12 +220,20 @@ pub async fn ddl_capture(
         (false, false) => DdlRecorder::Disabled,
     };
     let is_outdated: Option<bool> = row.get("is_outdated")?;
+    let has_functions = match recorder {
+        DdlRecorder::Extension => false,
+        DdlRecorder::Triggers => true,
+        // Any role could have created functions with our names, which the removal scripts would call.
+        DdlRecorder::Disabled => {
+            is_outdated.is_some() && find_untrusted(connection, "ddl_").await?.is_none()
+        }
+    };
     Ok(DdlCapture {
         recorder,
         is_published: row.get("is_published")?,
         is_shared: row.get("is_shared")?,
         is_installed_with_source: row.get("is_installed_with_source")?,
-        has_functions: recorder != DdlRecorder::Extension && is_outdated.is_some(),
+        has_functions,
         is_outdated: recorder == DdlRecorder::Triggers && is_outdated == Some(true),
     })
 }
@@ -253,7 +262,9 @@ pub async fn dry_run_ddl_capture(connection: &mut Connection) -> Result<Option<S
 /// role, and would work.
 pub async fn can_create_extension(connection: &mut Connection) -> Result<bool, PgError> {
     let available = "SELECT EXISTS (SELECT FROM pg_available_extensions WHERE name = 'pgcapture')";
-    if !connection.query_value::<bool>(available, &[]).await? {
+    if !connection.query_value::<bool>(available, &[]).await?
+        || find_untrusted(connection, "ddl_").await?.is_some()
+    {
         return Ok(false);
     }
     // Recent builds of the extension record NULL for every statement unless they are preloaded. Such a

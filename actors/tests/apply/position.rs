@@ -4,6 +4,7 @@
 use pgcapture_actors::postgres::{
     Connection,
     apply::position::{self, Position, PositionError},
+    schema_owners::check_owners,
 };
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
@@ -63,6 +64,33 @@ async fn the_table_of_the_go_extension_is_used_as_it_is() {
     let old = position::read(&mut session, "old").await.unwrap().unwrap();
     assert_eq!(old.checkpoint, Checkpoint::new(Lsn(0x15A_C920), 10));
     assert_eq!(old.commit_time.unix_micros(), 1_896_076_800_000_001);
+}
+
+#[tokio::test]
+async fn the_owner_of_the_schema_must_be_trusted() {
+    let server = Server::start().await.unwrap();
+    let mut session = session(&server).await;
+    let roles = "CREATE ROLE cdc; CREATE ROLE readers; CREATE ROLE ours IN ROLE cdc, readers; CREATE ROLE member IN ROLE ours; \
+        CREATE ROLE rotated IN ROLE cdc, readers; CREATE ROLE admin CREATEROLE; CREATE ROLE app; \
+        CREATE ROLE streams REPLICATION IN ROLE app; CREATE SCHEMA pgcapture";
+    session.run(roles).await;
+    for (user, owner, is_trusted) in [
+        ("ours", "ours", true),
+        ("ours", "postgres", true),
+        ("ours", "member", true),
+        ("ours", "rotated", true),
+        ("ours", "admin", true),
+        ("ours", "readers", false),
+        ("ours", "app", false),
+        ("app", "ours", false),
+        ("streams", "app", false),
+        ("postgres", "admin", false),
+    ] {
+        let sql = format!("RESET ROLE; ALTER SCHEMA pgcapture OWNER TO {owner}; SET ROLE {user}");
+        session.run(&sql).await;
+        let code = check_owners(&mut session).await.err().map(|it| it.code());
+        assert_eq!(code, (!is_trusted).then_some("PGC-A20"), "{user} {owner}");
+    }
 }
 
 #[tokio::test]

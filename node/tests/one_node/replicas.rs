@@ -18,6 +18,7 @@ mod regression;
 mod repair;
 mod rows;
 mod schema;
+mod schema_owners;
 mod spares;
 mod stand_ins;
 mod views;

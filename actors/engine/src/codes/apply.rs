@@ -1,4 +1,4 @@
-//! Error codes `PGC-A01` to `PGC-A19`: applying a change log to a logical replica.
+//! Error codes `PGC-A01` to `PGC-A20`: applying a change log to a logical replica.
 
 use super::ErrorCode;
 
@@ -22,6 +22,7 @@ pub const ALL: &[&ErrorCode] = &[
     &BLOCKED,
     &POSITION_CHANGED,
     &UNVERIFIED,
+    &UNTRUSTED_OWNER,
 ];
 
 pub const SECOND_APPLIER: ErrorCode = ErrorCode {
@@ -194,4 +195,14 @@ pub const UNVERIFIED: ErrorCode = ErrorCode {
            to copy those tables again. The replica continues to apply changes. The warning stays until a verification of \
            all tables and the schema finds no difference.",
     next: "run any missing DDL on the replica, then `pgcapture replica verify NAME --repair`; resync the sinks that were dumped from it meanwhile",
+};
+
+pub const UNTRUSTED_OWNER: ErrorCode = ErrorCode {
+    code: "PGC-A20",
+    title: "an untrusted role owns the schema pgcapture or one of its objects",
+    text: "Replicas and upgrades keep their state in this schema. The owner of an object there could run its code with the \
+           privileges of pgcapture's role, so pgcapture does not use the schema. This error also occurs after a restore by \
+           the database's owner, or after a replica has been given another role. A member of pgcapture's role is trusted.",
+    next: "if pgcapture did not create the object, drop it; otherwise transfer the schema and its objects to pgcapture's \
+           role with ALTER … OWNER TO, or grant pgcapture's role to their owner",
 };

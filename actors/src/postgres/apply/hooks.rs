@@ -12,7 +12,7 @@ use pgcapture_engine::{
 
 use super::{
     Session,
-    readers::{REPLICA_TABLES, grant_to_owner_sql, revoke_earlier_default_writes_sql},
+    readers::{REPLICA_TABLES, grant_to_owner_sql},
     tables::has_table,
 };
 use crate::postgres::{Connection, PgError, event_triggers::create_missing_sql};
@@ -211,11 +211,8 @@ impl Session {
     /// Lets the database's owner read the tables that exist now, including those of an earlier
     /// release, and revokes the write access that default privileges have given. The hooks must be loaded.
     pub(crate) async fn correct_privileges(&mut self) -> Result<(), PgError> {
-        self.run_own_ddl(vec![
-            grant_to_owner_sql(REPLICA_TABLES),
-            revoke_earlier_default_writes_sql(),
-        ])
-        .await
+        self.run_own_ddl(vec![grant_to_owner_sql(REPLICA_TABLES)])
+            .await
     }
 
     /// Runs our own DDL without firing the source's event triggers.

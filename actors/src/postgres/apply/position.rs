@@ -14,7 +14,11 @@ use pgcapture_engine::{
     lsn::{Lsn, PgTime},
 };
 
-use crate::postgres::{Connection, PgError, former_sessions::has_same_owner, quote_literal};
+use super::readers::REVOKE_DEFAULT_WRITES;
+use crate::postgres::{
+    Connection, PgError, former_sessions::has_same_owner, quote_literal,
+    schema_owners::check_owners,
+};
 
 /// Advisory lock key, shared with the Go implementation.
 const LOCK_KEY: &str = "('x' || md5(current_database()))::bit(64)::bigint";
@@ -150,28 +154,26 @@ pub async fn reclaim_lock(
     lock(connection).await
 }
 
-/// Creates the schema. Default privileges must not let another role create a table there that the applier would trust.
-const SCHEMA: &str = "DO $schema$ DECLARE role_name text; BEGIN CREATE SCHEMA pgcapture; FOR role_name IN \
-     SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END FROM pg_namespace, aclexplode(nspacl) \
-     WHERE nspname = 'pgcapture' AND grantee <> nspowner AND privilege_type = 'CREATE' \
-     LOOP EXECUTE 'REVOKE CREATE ON SCHEMA pgcapture FROM ' || role_name; END LOOP; END $schema$";
-
 /// Creates the `pgcapture` schema and the position table if they are missing. The caller must hold
 /// the [`lock`].
 ///
 /// # Errors
 ///
-/// Fails if the role lacks the `CREATE` privilege on the database.
+/// Fails if the role lacks the `CREATE` privilege on the database, or if an untrusted role owns a part of the schema.
 pub async fn prepare(connection: &mut Connection) -> Result<(), PgError> {
     // CREATE SCHEMA requires the CREATE privilege even with IF NOT EXISTS, so check first.
     let sql = "SELECT to_regnamespace('pgcapture') IS NOT NULL AS has_schema, \
                to_regclass('pgcapture.sources') IS NOT NULL AS has_table";
     let found = connection.query_one(sql, &[]).await?;
-    if !found.get::<bool>("has_schema")? {
-        connection.batch_execute(SCHEMA).await?;
+    if found.get("has_schema")? {
+        check_owners(connection).await?;
+    } else {
+        let create = format!("CREATE SCHEMA pgcapture; {REVOKE_DEFAULT_WRITES}");
+        connection.batch_execute(&create).await?;
     }
     if !found.get::<bool>("has_table")? {
-        connection.batch_execute(TABLE).await?;
+        let create = format!("{TABLE}; {REVOKE_DEFAULT_WRITES}");
+        connection.batch_execute(&create).await?;
     }
     Ok(())
 }

@@ -14,15 +14,20 @@ pub(in crate::postgres) const REPLICA_TABLES: &[&str] = &[
     "source_catalog",
 ];
 
-/// Revokes what default privileges have granted, except `SELECT`, on the tables that this transaction has created in the schema
-/// `pgcapture`. The applier trusts their rows, some of which are statements.
+/// Revokes the write access that default privileges have given to the schema `pgcapture` and its tables, whose rows pgcapture
+/// trusts. The catalog does not record a grant's origin, so this revokes every such grant that matches the owner's default
+/// privileges. DDL capture manages the grants of its own tables.
 pub(in crate::postgres) const REVOKE_DEFAULT_WRITES: &str = "DO $writers$ DECLARE statement text; BEGIN FOR statement IN \
-     SELECT DISTINCT format('REVOKE %s ON %s FROM %s CASCADE', privilege_type, c.oid::regclass, \
-      CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END) \
-     FROM pg_class c JOIN pg_type t ON t.oid = reltype, aclexplode(relacl) \
-     WHERE relnamespace = 'pgcapture'::regnamespace AND age(t.xmin) BETWEEN -10000000 AND 0 \
-     AND pg_has_role(relowner, 'USAGE') AND grantee <> relowner AND privilege_type <> 'SELECT' \
-     LOOP EXECUTE statement; END LOOP; END $writers$";
+     WITH ours (kind, name, owner, acl) AS (SELECT 'r', oid::regclass::text, relowner, relacl FROM pg_class \
+       WHERE relnamespace = 'pgcapture'::regnamespace AND relkind = 'r' AND relname !~ '^ddl_' \
+      UNION ALL SELECT 'n', 'SCHEMA pgcapture', nspowner, nspacl FROM pg_namespace WHERE nspname = 'pgcapture') \
+     SELECT format('REVOKE %s ON %s FROM %s CASCADE', a.privilege_type, name, \
+      CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END) FROM ours, aclexplode(acl) a \
+     WHERE pg_has_role(owner, 'USAGE') AND a.grantor = owner AND a.grantee <> owner \
+     AND a.privilege_type NOT IN ('SELECT', 'USAGE') AND EXISTS (SELECT FROM pg_default_acl, aclexplode(defaclacl) d \
+      WHERE defaclrole = owner AND defaclobjtype::text = kind AND defaclnamespace IN (0, 'pgcapture'::regnamespace) \
+      AND d.grantee = a.grantee AND d.privilege_type = a.privilege_type) \
+     LOOP RAISE LOG 'pgcapture: %', statement; EXECUTE statement; END LOOP; END $writers$";
 
 /// Returns a statement that grants the database's owner `SELECT` on these tables of the schema `pgcapture` and on their
 /// sequences, and `USAGE` on the schema. It skips missing tables, and runs no DDL if there is nothing to grant. It includes
@@ -41,24 +46,5 @@ pub(in crate::postgres) fn grant_to_owner_sql(tables: &[&str]) -> String {
           AND relkind IN ('r', 'S') AND pg_has_role(relowner, 'USAGE') \
           AND NOT has_table_privilege('pg_database_owner', oid, 'SELECT') \
          LOOP EXECUTE format('GRANT %s TO pg_database_owner', privilege); END LOOP; {REVOKE_DEFAULT_WRITES}; END $readers$"
-    )
-}
-
-/// Returns a statement that revokes the write privileges that release 0.2 left on the replica's tables and schema. The catalog does
-/// not record a grant's origin, so the statement revokes every write grant that matches the owner's default privileges.
-pub(super) fn revoke_earlier_default_writes_sql() -> String {
-    let names = REPLICA_TABLES.join(",");
-    format!(
-        "DO $writers$ DECLARE statement text; BEGIN FOR statement IN \
-         WITH ours (kind, name, owner, acl) AS (SELECT 'r', oid::regclass::text, relowner, relacl FROM pg_class \
-           WHERE relnamespace = 'pgcapture'::regnamespace AND relname = ANY ('{{{names}}}') \
-          UNION ALL SELECT 'n', 'SCHEMA pgcapture', nspowner, nspacl FROM pg_namespace WHERE nspname = 'pgcapture') \
-         SELECT format('REVOKE %s ON %s FROM %s CASCADE', a.privilege_type, name, \
-          CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END) FROM ours, aclexplode(acl) a \
-         WHERE pg_has_role(owner, 'USAGE') AND a.grantor = owner AND a.grantee <> owner \
-         AND a.privilege_type NOT IN ('SELECT', 'USAGE') AND EXISTS (SELECT FROM pg_default_acl, aclexplode(defaclacl) d \
-          WHERE defaclrole = owner AND defaclobjtype::text = kind AND defaclnamespace IN (0, 'pgcapture'::regnamespace) \
-          AND d.grantee = a.grantee AND d.privilege_type = a.privilege_type) \
-         LOOP EXECUTE statement; END LOOP; END $writers$"
     )
 }

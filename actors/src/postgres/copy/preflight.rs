@@ -13,6 +13,7 @@ use crate::postgres::{
     Config, Connection, PgError, Replication,
     apply::position::{self, PositionError},
     catalog::{ServerInfo, server_info},
+    schema_owners::check_owners,
     stand_ins,
 };
 
@@ -283,6 +284,7 @@ async fn check_replica(
     replica: &mut Connection,
     plan: &Plan,
 ) -> Result<(), PgError> {
+    check_owners(replica).await?;
     match position::lock(replica).await {
         Ok(()) => {}
         Err(PositionError::Postgres(error)) => return Err(error),

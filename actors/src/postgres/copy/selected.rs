@@ -2,7 +2,7 @@
 //!
 //! A replica needs their definitions, because a statement such as `ADD PRIMARY KEY` makes them captured.
 
-use crate::postgres::{Connection, PgError};
+use crate::postgres::{Connection, PgError, schema_owners::find_untrusted};
 
 const HAS_PATTERNS: &str = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
      WHERE nspname = 'pgcapture' AND relname = 'ddl_patterns' \
@@ -25,7 +25,10 @@ pub(super) async fn selected_tables(
     source: &mut Connection,
     publication: &str,
 ) -> Result<Option<Vec<u32>>, PgError> {
-    if !source.query_value::<bool>(HAS_PATTERNS, &[]).await? {
+    // A relation with an untrusted owner is not the one that the event triggers use.
+    if !source.query_value::<bool>(HAS_PATTERNS, &[]).await?
+        || find_untrusted(source, "ddl_patterns").await?.is_some()
+    {
         return Ok(None);
     }
     source

@@ -16,7 +16,10 @@ use pgcapture_engine::{
 
 use crate::{
     log::{ChangeLog, reach::complete_before},
-    postgres::{Connection, PgError, Row, connection::wire::Wire, quote_literal},
+    postgres::{
+        Connection, PgError, Row, connection::wire::Wire, quote_literal,
+        schema_owners::check_owners,
+    },
 };
 
 /// Relates a logical replica to its source's change log.
@@ -179,6 +182,7 @@ pub async fn applied_position(
     connection: &mut Connection,
     ids: &[String],
 ) -> Result<Checkpoint, PgError> {
+    check_owners(connection).await?;
     position(&mut connection.wire, ids).await
 }
 

@@ -16,6 +16,7 @@ use crate::postgres::{
     catalog_poll::{CatalogPoll, USER_TYPES, connect},
     event_triggers::create_missing_sql,
     quote_literal,
+    schema_owners::check_owners,
 };
 
 /// A name for type `t` that is the same in both databases. Array type names are generated and can
@@ -62,6 +63,7 @@ impl SourceCatalog {
         if !replica.query_value::<bool>(is_ours, &[]).await? {
             return Ok(false);
         }
+        check_owners(&mut replica).await?;
         let sql = catalog_sql(poll.source.server_version());
         let rows = match poll.source.query(&sql, &[&publication]).await {
             // `DETACH PARTITION … FINALIZE` holds its lock while it waits for this query's snapshot.

@@ -17,6 +17,7 @@ use crate::postgres::{
     event_triggers::{FIRES_ON_REPLICA, scripts_query},
     history::switches,
     quote_literal,
+    schema_owners::check_owners,
 };
 
 /// The application's relations, as `c` in schema `n`. Excludes those that belong to PostgreSQL,
@@ -199,12 +200,16 @@ impl Database {
         Ok(self.has_table(table).await? && self.exists(&rows, parameters).await?)
     }
 
-    /// Returns whether the `pgcapture` schema has a table. `to_regclass` would fail for a role that
-    /// may not use the schema.
+    /// Returns whether the `pgcapture` schema has a table, and fails if that table cannot be trusted.
+    /// `to_regclass` would fail for a role that may not use the schema.
     pub(super) async fn has_table(&mut self, table: &str) -> Result<bool, PgError> {
         let rows = "SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace \
              WHERE nspname = 'pgcapture' AND relname = $1::name";
-        self.exists(rows, &[&table]).await
+        let exists = self.exists(rows, &[&table]).await?;
+        if exists {
+            check_owners(&mut self.connection).await?;
+        }
+        Ok(exists)
     }
 
     pub(super) async fn mute(&mut self) -> Result<Mute, PgError> {
@@ -321,7 +326,7 @@ impl Database {
             self.run("COMMIT").await
         };
         let created = created.await;
-        if matches!(created, Err(PgError::Server(_))) {
+        if matches!(created, Err(PgError::Server(_) | PgError::Check { .. })) {
             self.run("ROLLBACK").await?;
         }
         created

@@ -9,6 +9,7 @@ use crate::postgres::{
     apply::position,
     copy::{CopyError, Snapshot},
     read_guard::{self, OwnerReader},
+    schema_owners::check_owners,
 };
 
 /// Pins the settings that affect how values are printed or parsed, beyond those set at login.
@@ -121,6 +122,8 @@ impl Side {
         let doing = "read the applied position";
         self.batch_execute(doing, "BEGIN ISOLATION LEVEL REPEATABLE READ")
             .await?;
+        let checked = check_owners(&mut self.connection).await;
+        checked.map_err(self.failed(doing))?;
         let position = position::read(&mut self.connection, id).await;
         let position = position.map_err(self.failed(doing))?;
         Ok(position.map(|position| position.checkpoint))

@@ -7,7 +7,8 @@ use std::{
 
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use pgcapture_actors::postgres::{
-    Config, apply::position, catalog, history::commits_between, upgrade::Database,
+    Config, apply::position, catalog, history::commits_between, schema_owners::check_owners,
+    upgrade::Database,
 };
 use pgcapture_engine::{
     checkpoint::Epoch,
@@ -162,6 +163,7 @@ impl Inspector<'_> {
 
     async fn replica(self, replica: &Follower) -> Result<ReplicaFindings, SourceError> {
         let mut database = Database::connect(&self.passwords.of_replica(replica)?).await?;
+        check_owners(database.connection()).await?;
         let position = match position::read(database.connection(), &replica.log_id()).await {
             Err(error) if error.has_sqlstate(UNDEFINED_TABLE) => None,
             read => read?,

@@ -10,6 +10,7 @@ use pgcapture_actors::{
         catalog::{self, PreflightRequest, preflight},
         copy::unsupported,
         ddl::{DdlRecorder, ddl_capture},
+        schema_owners::check_owners,
         superusers::promotions,
         upgrade::{Database, Globals},
     },
@@ -239,6 +240,8 @@ impl Upgrades {
         let config = self.sources.connection_of(source)?;
         let from = &mut Database::connect(&config).await?;
         let to = &mut Database::connect(other).await?;
+        check_owners(from.connection()).await?;
+        check_owners(to.connection()).await?;
         let mut plan = SourcePlan::default();
         if !check_capture(&mut plan, source, from, to, other.database()).await? {
             return Ok(plan);

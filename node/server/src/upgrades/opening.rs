@@ -10,7 +10,7 @@ use pgcapture_engine::{
     apply::pool_route::{PoolEnding, Route},
     backoff::Backoff,
     cluster::{OperatorMessage, Pooler, Switchover, SwitchoverStep},
-    codes::upgrade as codes,
+    codes::{apply::UNTRUSTED_OWNER, upgrade as codes},
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -133,7 +133,13 @@ impl Run {
         // Check the cluster state only after acquiring the session: this node may have been paused
         // while a later switchover fenced the database.
         self.advance(SwitchoverStep::Stay(None)).await?;
-        source.stop_following(&pair.replica.log_id()).await?;
+        match source.stop_following(&pair.replica.log_id()).await {
+            // No applier can start in such a database, and the application must be able to write again.
+            Err(error) if error.code() == UNTRUSTED_OWNER.code => {
+                tracing::warn!(code = error.code(), %error, "cannot delete the source's own apply position");
+            }
+            stopped => stopped?,
+        }
         if is_repeat || source.is_fenced().await? {
             source.unfence().await?;
         }

@@ -157,5 +157,7 @@ async fn a_replica_needs_no_temp_for_authors_and_ignores_default_privileges() ->
     let kept = "SELECT concat(has_table_privilege('other', 'pgcapture.sources', 'SELECT'), \
          has_table_privilege('own', 'pgcapture.sources', 'INSERT'))";
     assert_eq!(new.value(kept).await?, "tt");
+    let logged = "pgcapture: REVOKE CREATE ON SCHEMA pgcapture FROM other";
+    assert_eq!(new.log().matches(logged).count(), 2, "{}", new.log());
     Ok(())
 }
