@@ -74,7 +74,7 @@ async fn a_copy_interrupted_at_any_step_is_finished_by_the_next() {
     let mut replica = harness.replica("r").await;
     let theirs = "CREATE TABLE theirs (id int); INSERT INTO theirs VALUES (7)";
     replica.run(theirs).await;
-    for last in [CopyStep::Schema, CopyStep::Rows, CopyStep::Indexes] {
+    for last in [CopyStep::Schema, CopyStep::Rows] {
         until_unlocked(&harness.server).await;
         let (progress, mut seen) = watch::channel(CopyProgress::default());
         let options = harness.options("r");
@@ -84,11 +84,9 @@ async fn a_copy_interrupted_at_any_step_is_finished_by_the_next() {
             copied = copy(&options, &progress, async |at| Ok(at)) => panic!("{copied:?}"),
         }
     }
+    until_unlocked(&harness.server).await;
+    interrupt_copy(&harness.options("r"), &mut replica).await;
     harness.shop.run("DELETE FROM ledger WHERE id < 100").await;
-    // The server can take a second to notice that the last attempt's sessions have no client.
-    let is_held = "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity \
-         WHERE application_name = 'pgcapture/copy'";
-    replica.run(is_held).await;
     harness.copy("r").await.unwrap();
     assert_eq!(
         rows(&mut replica, "ledger").await,
@@ -98,15 +96,23 @@ async fn a_copy_interrupted_at_any_step_is_finished_by_the_next() {
     assert!(rows(&mut replica, "pgcapture.copies").await.is_empty());
 }
 
-/// Interrupts a copy after all rows and before any index, and terminates its sessions.
+/// Interrupts a copy after all rows, before its indexes are committed, and terminates its sessions.
 async fn interrupt_copy(options: &CopyOptions, replica: &mut Connection) {
     let (progress, mut seen) = watch::channel(CopyProgress::default());
+    // The last step is one request, which could commit before it is interrupted. It also stores the position.
+    let block_commit = async |at| {
+        replica
+            .run("BEGIN; LOCK pgcapture.sources IN SHARE MODE")
+            .await;
+        Ok(at)
+    };
     tokio::select! {
         biased;
         step = seen.wait_for(|progress| progress.step == CopyStep::Indexes) => drop(step.unwrap()),
-        copied = copy(options, &progress, async |at| Ok(at)) => panic!("{copied:?}"),
+        copied = copy(options, &progress, block_commit) => panic!("{copied:?}"),
     }
-    let end = "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE application_name = 'pgcapture/copy'";
+    let end = "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE application_name = 'pgcapture/copy'; \
+         ROLLBACK";
     replica.run(end).await;
 }
 
