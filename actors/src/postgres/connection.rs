@@ -40,7 +40,7 @@ use self::{
     auth::Login,
     endpoint::{Encryption, Endpoint, endpoints},
     framing::Inbound,
-    settings::{Settings, TRANSACTION_TIMEOUT},
+    settings::{NO_ROLE, ROLE, ROLE_OVERRIDE, Settings, TRANSACTION_TIMEOUT},
     socket::Socket,
     tls::negotiate,
     transport::{Stream, Transport},
@@ -484,7 +484,7 @@ impl Endpoint<'_> {
             return Ok(connection);
         }
         let required = settings::required(config);
-        let (pid, differing) = connection.compare_settings(required).await?;
+        let (pid, mut differing) = connection.compare_settings(required).await?;
         // A pooler reports a made-up process ID at login. Some other proxies do too, so a mismatch needs more tests.
         let is_direct = pid == connection.session.backend_pid;
         connection.session.backend_pid = pid;
@@ -498,8 +498,43 @@ impl Endpoint<'_> {
                 return Err(PgError::check(&POOLER, what));
             }
         }
+        let has_role = differing.extract_if(.., |it| it.0 == ROLE).count() > 0;
         connection.apply_settings(&differing).await?;
-        Ok(connection)
+        if !has_role {
+            return Ok(connection);
+        }
+        Box::pin(self.override_role(connection, encryption, address, config, replication)).await
+    }
+
+    /// Replaces `connection` if it has taken its role from the database's settings.
+    async fn override_role(
+        &self,
+        mut connection: Connection,
+        encryption: Encryption,
+        address: &SockAddr,
+        config: &Config,
+        replication: Replication,
+    ) -> Result<Connection, PgError> {
+        let Some(row) = at_most_one(connection.simple_query(ROLE_OVERRIDE).await?)? else {
+            return Ok(connection);
+        };
+        drop(connection);
+        if config.settings.iter().all(|(name, _)| name != ROLE) {
+            let config = config.clone().with_setting(ROLE, NO_ROLE);
+            match self
+                .log_in_by(encryption, address, &config, replication)
+                .await
+            {
+                Err(error) if error.code() == POOLER.code => {}
+                result => return result,
+            }
+        }
+        let what = format!(
+            "the database sets a role, and {} does not pass on the startup parameter that overrides it; run: {}",
+            self.host,
+            row.value::<String>()?
+        );
+        Err(PgError::check(&POOLER, what))
     }
 
     fn login_error(&self, error: PgError) -> PgError {

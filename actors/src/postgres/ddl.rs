@@ -18,9 +18,9 @@ use serde_json::{Value, json};
 use super::{
     Connection, PgError, Row,
     catalog::{SCHEMAS, stand_in_name},
+    ownership::find_untrusted,
     quote_ident, quote_literal,
     row::only,
-    schema_owners::find_untrusted,
 };
 
 /// The query for object fingerprints, run on both the source and the replica.

@@ -4,7 +4,7 @@
 use pgcapture_actors::postgres::{
     Connection,
     apply::position::{self, Position, PositionError},
-    schema_owners::check_owners,
+    ownership::check_owners,
 };
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},

@@ -86,6 +86,60 @@ async fn rows_that_are_partitioned_by_the_hash_of_an_enum_are_rejected() {
     );
 }
 
+/// Creates a function that fails with the name of the role that runs it.
+fn planted(signature: &str) -> String {
+    format!(
+        "CREATE FUNCTION public.{signature} IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RAISE 'ran as %', current_user; END $$"
+    )
+}
+
+const AS_OWNER: &str = "CREATE ROLE own; ALTER DATABASE r OWNER TO own; SET ROLE own";
+
+#[tokio::test]
+async fn another_roles_function_cannot_replace_that_of_an_extension() {
+    let schema = "CREATE EXTENSION pgcrypto SCHEMA public; CREATE PUBLICATION p FOR ALL TABLES; \
+         CREATE TABLE t (id int PRIMARY KEY, h bytea GENERATED ALWAYS AS (public.digest('x'::text, 'sha256')) STORED)";
+    let harness = Harness::start(schema).await;
+    let mut replica = harness.replica("r").await;
+    let digest = planted("digest(text, text) RETURNS bytea");
+    replica
+        .run(&format!(
+            "{AS_OWNER}; CREATE SCHEMA other; CREATE EXTENSION pgcrypto SCHEMA other; {digest}"
+        ))
+        .await;
+    let error = harness.copy("r").await.unwrap_err();
+    assert_eq!(error.error_code().code, codes::NOT_EMPTY.code, "{error}");
+    assert!(error.to_string().contains("public.digest("), "{error}");
+}
+
+#[tokio::test]
+async fn an_overload_that_another_role_has_added_to_an_extension_is_not_called() {
+    let schema = "CREATE PUBLICATION p FOR ALL TABLES; \
+         CREATE TABLE t (id int PRIMARY KEY, n int GENERATED ALWAYS AS (NULLIF(id, array_length('{1}'::int[], 1))) STORED); \
+         INSERT INTO t VALUES (2)";
+    let harness = Harness::start(schema).await;
+    let mut replica = harness.replica("r").await;
+    let overload = planted("array_length(int[], int) RETURNS int");
+    let add = "ALTER EXTENSION citext ADD FUNCTION public.array_length(int[], int); RESET ROLE";
+    replica
+        .run(&format!(
+            "{AS_OWNER}; CREATE EXTENSION citext SCHEMA public; {overload}; {add}"
+        ))
+        .await;
+    harness.copy("r").await.unwrap();
+    assert_eq!(rows(&mut replica, "t").await, ["(2,2)"]);
+}
+
+#[tokio::test]
+async fn pg_dump_ignores_the_role_that_the_database_sets() {
+    let schema = "CREATE ROLE own; CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); \
+         CREATE PUBLICATION p FOR TABLE t; ALTER DATABASE shop SET role = own";
+    let harness = Harness::start(schema).await;
+    let mut replica = harness.replica("r").await;
+    harness.copy("r").await.unwrap();
+    assert_eq!(rows(&mut replica, "t").await, ["(1)"]);
+}
+
 #[tokio::test]
 async fn the_members_of_an_installed_extension_are_no_conflict() {
     let extension = "CREATE EXTENSION dblink; CREATE EXTENSION pg_buffercache";

@@ -292,6 +292,40 @@ async fn the_matching_server_is_selected_from_multiple_hosts() {
 }
 
 #[tokio::test]
+async fn a_role_is_assumed_only_if_the_login_or_the_address_sets_it_on_each_major() {
+    let server = Server::start().await.unwrap();
+    let config = server.config("postgres");
+    let mut sql = connect(&config).await;
+    sql.run("CREATE ROLE app; CREATE ROLE chosen; ALTER DATABASE postgres SET role = app")
+        .await;
+    let user = async |config: &Config, protocol| {
+        let mut connection = Connection::connect(config, protocol).await.unwrap();
+        let rows = connection.run("RESET ROLE; SELECT current_user").await;
+        rows[0][0].clone().unwrap()
+    };
+    assert_eq!(user(&config, Replication::Off).await, "postgres");
+    assert_eq!(user(&config, Replication::Database).await, "postgres");
+    let address = format!("{}?options=-c%20role%3Dchosen", server.url("postgres"));
+    assert_eq!(
+        user(&Config::parse(&address).unwrap(), Replication::Off).await,
+        "chosen"
+    );
+    let address = format!(
+        "{}?options=-c%20other.role%3Dchosen",
+        server.url("postgres")
+    );
+    assert_eq!(
+        user(&Config::parse(&address).unwrap(), Replication::Off).await,
+        "postgres"
+    );
+    sql.run("ALTER ROLE postgres SET role = chosen").await;
+    assert_eq!(user(&config, Replication::Off).await, "chosen");
+    // PostgreSQL skips an invalid setting, and keeps the database's.
+    sql.run("DROP ROLE chosen").await;
+    assert_eq!(user(&config, Replication::Off).await, "postgres");
+}
+
+#[tokio::test]
 async fn role_level_settings_are_overridden_on_each_major() {
     let server = Server::start().await.unwrap();
     let config = server.config("postgres");
@@ -316,6 +350,7 @@ async fn role_level_settings_are_overridden_on_each_major() {
         ("row_security", "off", "on"),
         ("quote_all_identifiers", "on", "off"),
         ("exit_on_error", "on", "off"),
+        ("gin_fuzzy_search_limit", "100", "0"),
         ("standard_conforming_strings", "off", "on"),
     ];
     let is_known = |name: &str| name != "transaction_timeout" || sql.server_version() >= 170_000;

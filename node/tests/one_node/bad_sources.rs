@@ -190,7 +190,10 @@ async fn a_publication_that_breaks_updates_of_the_application_is_refused() -> Re
     node.run(&format!("{add} # 3: PGC-S19 … bare")).await?;
     let inserts = "ALTER PUBLICATION mine SET (publish = 'insert')";
     server.sql(inserts).await?;
-    node.run(add).await?;
+    node.run(&format!(
+        "{add} # PGC-S81 … mine omits UPDATE, DELETE, TRUNCATE"
+    ))
+    .await?;
     node.until_state("shop", "following").await?;
     node.run("source rm shop --yes").await?;
     let left = "SELECT string_agg(pubname, ' ') FROM pg_publication";

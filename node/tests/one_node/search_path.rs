@@ -130,6 +130,35 @@ async fn a_session_pooler_that_drops_the_settings_gets_them_after_the_login() ->
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn behind_a_pooler_the_databases_role_is_refused_with_a_statement_that_overrides_it()
+-> Result<()> {
+    let server = Server::start().await?;
+    let administrator = server.session("postgres").await?;
+    administrator
+        .sql("CREATE ROLE app; ALTER DATABASE postgres SET role = app")
+        .await?;
+    for ignoring in [IGNORING.to_owned(), format!("{IGNORING},role")] {
+        let settings = format!("{ignoring}\npool_mode = session");
+        let connect = async || -> Result<_> {
+            let pooler = PgBouncer::with_settings(&server, &settings).await?;
+            let mut connection =
+                Connection::connect(&Config::parse(&pooler.url())?, Replication::Off).await?;
+            Ok(connection
+                .query_value::<String>("SELECT current_user::text", &[])
+                .await?)
+        };
+        let refusal = connect().await.unwrap_err().to_string();
+        let (_, statement) = refusal.split_once("run: ").expect(&refusal);
+        administrator.sql(statement).await?;
+        assert_eq!(connect().await?, "postgres");
+        administrator
+            .sql("ALTER ROLE postgres IN DATABASE postgres RESET role")
+            .await?;
+    }
+    Ok(())
+}
+
 /// Forwards one connection, like a proxy that handles cancel requests itself: it reports another
 /// process ID. The startup parameters in `dropped` get a name that has no effect.
 async fn proxy_once(listener: TcpListener, port: u16, dropped: &[&str]) -> Result<()> {

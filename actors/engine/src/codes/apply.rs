@@ -204,5 +204,5 @@ pub const UNTRUSTED_OWNER: ErrorCode = ErrorCode {
            privileges of pgcapture's role, so pgcapture does not use the schema. This error also occurs after a restore by \
            the database's owner, or after a replica has been given another role. A member of pgcapture's role is trusted.",
     next: "if pgcapture did not create the object, drop it; otherwise transfer the schema and its objects to pgcapture's \
-           role with ALTER … OWNER TO, or grant pgcapture's role to their owner",
+           role, or make their owner a member of that role",
 };

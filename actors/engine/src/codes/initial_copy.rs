@@ -29,6 +29,7 @@ pub const ALL: &[&ErrorCode] = &[
     &OTHER_LOCALE,
     &PARTLY_PUBLISHED,
     &ENUM_HASH,
+    &OTHER_WRITERS,
 ];
 
 pub const NO_TOOLS: ErrorCode = ErrorCode {
@@ -262,11 +263,11 @@ pub const OTHER_LOCALE: ErrorCode = ErrorCode {
 
 pub const PARTLY_PUBLISHED: ErrorCode = ErrorCode {
     code: "PGC-I25",
-    title: "the publication omits columns or referenced rows of a copied table",
+    title: "the publication omits operations, columns or referenced rows of a copied table",
     text: "The replica gets the source's whole table definition. An unpublished column gets its default there, or NULL, \
            and `replica verify` does not compare it. The copy fails if that violates NOT NULL, or if a foreign key \
-           references a row that a row filter omits.",
-    next: "publish the columns and rows, or leave the table out with --tables; otherwise do not use these columns on \
+           references a row that a row filter omits. An unpublished operation, such as DELETE, never reaches the replica.",
+    next: "publish the operations, columns and rows, or leave the table out with --tables; otherwise do not use these columns on \
            the replica",
 };
 
@@ -276,4 +277,12 @@ pub const ENUM_HASH: ErrorCode = ErrorCode {
     text: "The hash of an enum's label depends on its OID, which differs on the replica. The rows would belong to other \
            partitions there, so the partitions cannot be copied.",
     next: "partition the table by a list of labels or by another column, or leave it out with --tables",
+};
+
+pub const OTHER_WRITERS: ErrorCode = ErrorCode {
+    code: "PGC-I27",
+    title: "other roles could read or replace the replicated tables",
+    text: "The initial copy uses the schemas and stand-in roles that already exist on the replica. A schema's owner may drop \
+           and recreate any table in it. Whoever can act as a stand-in owns that stand-in's tables.",
+    next: "if these roles must not have such access, change the schema's owner, or revoke the membership or LOGIN",
 };

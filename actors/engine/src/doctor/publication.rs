@@ -156,17 +156,11 @@ pub(super) fn contents(spec: &SourceSpec, facts: &SourceFacts) -> Fact<Vec<Findi
 }
 
 fn missing_operations(catalog: &Catalog, publication: &Publication) -> Option<Finding> {
-    let operations = [
-        ("INSERT", publication.inserts),
-        ("UPDATE", publication.updates),
-        ("DELETE", publication.deletes),
-        ("TRUNCATE", publication.truncates),
-    ];
-    let operations = operations.into_iter().filter(|(_, is_sent)| !is_sent);
+    let operations = publication.omitted_operations().into_iter();
     let name = quote_ident(&publication.name);
     let finding = Finding::warning(format!("publication {name} omits operations"))
         .code(&source::PUBLICATION_PARTIAL)
-        .if_any(operations.map(|(name, _)| name.to_owned()))?;
+        .if_any(operations.map(str::to_owned))?;
     let complete = Publication {
         updates: true,
         deletes: true,

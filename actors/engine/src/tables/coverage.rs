@@ -135,6 +135,21 @@ pub struct Publication {
     pub schemas: BTreeSet<String>,
 }
 
+impl Publication {
+    /// Returns the operations that are not published, such as `UPDATE`.
+    #[must_use]
+    pub fn omitted_operations(&self) -> Vec<&'static str> {
+        let operations = [
+            ("INSERT", self.inserts),
+            ("UPDATE", self.updates),
+            ("DELETE", self.deletes),
+            ("TRUNCATE", self.truncates),
+        ];
+        let omitted = operations.into_iter().filter(|(_, is_sent)| !is_sent);
+        omitted.map(|(name, _)| name).collect()
+    }
+}
+
 /// The tables that the user asked to capture.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TableSpec {

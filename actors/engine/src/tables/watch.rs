@@ -435,18 +435,10 @@ pub fn add_statement(publication: &str, tables: &[TableName]) -> String {
 
 impl Partial {
     fn of(found: &PublicationSnapshot<'_>) -> Self {
-        let publication = found.publication;
-        let operations = [
-            ("INSERT", publication.inserts),
-            ("UPDATE", publication.updates),
-            ("DELETE", publication.deletes),
-            ("TRUNCATE", publication.truncates),
-        ];
-        let operations = operations.into_iter().filter(|(_, comes)| !comes);
         let tables = found.tables.iter();
         let filtered = tables.filter(|table| found.filtered.contains(&table.oid));
         Self {
-            operations: operations.map(|(name, _)| name).collect(),
+            operations: found.publication.omitted_operations(),
             filtered: filtered.map(|table| table.name.clone()).collect(),
         }
     }

@@ -16,8 +16,7 @@ use pgcapture_engine::{
 
 use super::readers::REVOKE_DEFAULT_WRITES;
 use crate::postgres::{
-    Connection, PgError, former_sessions::has_same_owner, quote_literal,
-    schema_owners::check_owners,
+    Connection, PgError, former_sessions::has_same_owner, ownership::check_owners, quote_literal,
 };
 
 /// Advisory lock key, shared with the Go implementation.

@@ -6,7 +6,7 @@
 use pgcapture_engine::{apply::conflict::Conflict, checkpoint::Checkpoint, dump::TableName};
 
 use super::{Session, readers::grant_to_owner_sql, stale, tables::has_table};
-use crate::postgres::{Config, Connection, PgError, Replication, Row, schema_owners::check_owners};
+use crate::postgres::{Config, Connection, PgError, Replication, Row, ownership::check_owners};
 
 /// Holds one row for the conflict at which an applier halted, and one for each earlier conflict in
 /// the same transaction that must be skipped.

@@ -37,7 +37,7 @@ pub(super) const TEXT_FORMATS: [(&str, &str); 4] = [
 
 /// Disables timeouts that would cancel our statements, and pins defaults that would change their
 /// meaning. A caller that wants a timeout sets it after login.
-const PINNED_SETTINGS: [(&str, &str); 15] = [
+const PINNED_SETTINGS: [(&str, &str); 16] = [
     ("statement_timeout", "0"),
     ("lock_timeout", "0"),
     ("idle_in_transaction_session_timeout", "0"),
@@ -51,6 +51,8 @@ const PINNED_SETTINGS: [(&str, &str); 15] = [
     ("xmloption", "content"),
     // Names from two servers are compared as text.
     ("quote_all_identifiers", "off"),
+    // A scan of a GIN index would otherwise return a random subset of the rows.
+    ("gin_fuzzy_search_limit", "0"),
     // Some statements are expected to fail.
     ("exit_on_error", "off"),
     // The planner would otherwise evaluate the constant calls in a table's check constraints.
@@ -65,6 +67,17 @@ const PINNED_SETTINGS: [(&str, &str); 15] = [
 /// there only after the role's own timeout may have ended a login attempt.
 pub(super) const TRANSACTION_TIMEOUT: &str = "transaction_timeout";
 const TRANSACTION_TIMEOUT_SINCE: u32 = 170_000;
+
+/// The role that a session acts as, or [`NO_ROLE`]. A database's owner can set it for all sessions. pgcapture would then
+/// trust the owner's code, which can return to the login's privileges. Only a startup parameter survives `RESET ROLE`.
+pub(super) const ROLE: &str = "role";
+pub(super) const NO_ROLE: &str = "none";
+
+/// Selects a statement that overrides the database's [`ROLE`], unless an administrator has set the role for the login itself.
+pub(super) const ROLE_OVERRIDE: &str = "SELECT format('ALTER ROLE %I IN DATABASE %I SET role = none;', session_user, current_database()) \
+     WHERE NOT EXISTS (SELECT FROM pg_db_role_setting, unnest(setconfig) setting \
+     WHERE pg_get_userbyid(setrole) = session_user AND setting = 'role=' || current_setting('role') \
+     AND setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database())))";
 
 /// Returns the startup parameters to send in addition to the basic ones.
 pub(super) fn at_login(config: &Config, settings: Settings) -> Vec<(&str, &str)> {
@@ -88,6 +101,15 @@ pub(super) fn at_login(config: &Config, settings: Settings) -> Vec<(&str, &str)>
 /// Returns the value that each setting must have after the login, if the server has the setting.
 pub(super) fn required(config: &Config) -> BTreeMap<&str, &str> {
     let mut required = BTreeMap::from(TEXT_FORMATS);
+    // Keep a role that the address chooses.
+    let mut options = config.options.split_whitespace();
+    if !options.any(|it| {
+        it.trim_start_matches("-c")
+            .trim_start_matches("--")
+            .starts_with("role=")
+    }) {
+        required.insert(ROLE, NO_ROLE);
+    }
     required.insert("application_name", config.application_name.as_str());
     required.insert(TRANSACTION_TIMEOUT, "0");
     required.extend(at_login(config, Settings::All));

@@ -65,8 +65,15 @@ impl Archive {
         let file = temporary()?.into_temp_path();
         let name = format!("{APPLICATION_NAME}/{}", source.backend_pid());
         let config = config.clone().with_application_name(name);
+        // `pg_dump` would otherwise act as the role that the database sets.
+        let role = source
+            .query_value("SELECT current_setting('role')", &[])
+            .await;
+        let role: String = role.map_err(CopyError::on_source("read the session's role"))?;
         run_dump(&config, || {
-            dump_command(&programs, &config, snapshot, plan, &file)
+            let mut dump = dump_command(&programs, &config, snapshot, plan, &file);
+            dump.arg(format!("--role={role}"));
+            dump
         })
         .await?;
         let mut list = programs.command("pg_restore");

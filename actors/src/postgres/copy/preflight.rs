@@ -13,7 +13,7 @@ use crate::postgres::{
     Config, Connection, PgError, Replication,
     apply::position::{self, PositionError},
     catalog::{ServerInfo, server_info},
-    schema_owners::check_owners,
+    ownership::{check_owners, untrusted_writers},
     stand_ins,
 };
 
@@ -131,7 +131,7 @@ pub async fn preflight(
             findings.push(Finding::failed(&dump_source::NO_SELECT, text));
         }
     }
-    let checked = check_source(&mut findings, &mut on_source, &plan, &from, &to).await;
+    let checked = check_source(&mut findings, &mut on_source, scope, &plan, &from, &to).await;
     checked.map_err(CopyError::on_source("inspect the tables"))?;
     if from.encoding != to.encoding {
         let tables = Vec::from_iter(plan.tables.iter().map(|table| table.oid));
@@ -165,13 +165,14 @@ pub async fn preflight(
 async fn check_source(
     findings: &mut Vec<Finding>,
     source: &mut Connection,
+    scope: &Scope,
     plan: &Plan,
     from: &Side,
     to: &Side,
 ) -> Result<(), PgError> {
     let errors = source_checks::errors(source, plan).await?.into_iter();
     findings.extend(errors.map(|it| Finding::failed(it.error_code, it.text)));
-    let mut warnings = source_checks::warnings(source, plan).await?;
+    let mut warnings = source_checks::warnings(source, plan, &scope.publication).await?;
     if from.locale != to.locale {
         warnings.push(source_checks::other_locale(source, plan, &from.locale, &to.locale).await?);
     }
@@ -311,6 +312,12 @@ async fn check_replica(
         && let Some(text) = stand_ins::obstacle(replica).await?
     {
         findings.push(Finding::warning(&codes::NO_STAND_INS, text));
+    }
+    if !plan.is_whole {
+        let found = untrusted_writers(replica, &plan.schemas).await?;
+        if !found.is_empty() {
+            findings.push(Finding::warning(&codes::OTHER_WRITERS, listed(&found)));
+        }
     }
     let unavailable: Vec<String> = replica
         .query_column(UNAVAILABLE_EXTENSIONS, &[&plan.extensions])

@@ -2,7 +2,7 @@
 //!
 //! A replica needs their definitions, because a statement such as `ADD PRIMARY KEY` makes them captured.
 
-use crate::postgres::{Connection, PgError, schema_owners::find_untrusted};
+use crate::postgres::{Connection, PgError, ownership::find_untrusted};
 
 const HAS_PATTERNS: &str = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
      WHERE nspname = 'pgcapture' AND relname = 'ddl_patterns' \

@@ -5,10 +5,14 @@ use std::collections::HashMap;
 use pgcapture_engine::{
     apply::upgrade::listed,
     codes::{ErrorCode, dump_source, initial_copy as codes},
+    tables::coverage::Publication,
 };
 
 use super::Plan;
-use crate::postgres::{Connection, PgError, catalog::oid_columns_sql};
+use crate::postgres::{
+    Connection, PgError,
+    catalog::{self, oid_columns_sql},
+};
 
 /// The database's locale. The columns differ between major versions, and `UTF-8` has several spellings.
 pub(super) const LOCALE: &str = "SELECT replace(concat_ws(' ', \
@@ -84,7 +88,11 @@ pub(super) async fn errors(source: &mut Connection, plan: &Plan) -> Result<Vec<P
 pub(super) async fn warnings(
     source: &mut Connection,
     plan: &Plan,
+    publication: &str,
 ) -> Result<Vec<Problem>, PgError> {
+    let publication = catalog::publication(source, publication).await?;
+    let operations = publication.iter().flat_map(Publication::omitted_operations);
+    let operations = Vec::from_iter(operations.map(str::to_owned));
     let tables = oids(plan);
     let oid_columns = source
         .query_column(&oid_columns_sql("SELECT unnest($1)"), &[&tables])
@@ -107,6 +115,11 @@ pub(super) async fn warnings(
             &codes::OID_COLUMNS,
             "columns that store OIDs, which differ on the replica",
             &oid_columns,
+        ),
+        problem(
+            &codes::PARTLY_PUBLISHED,
+            "unpublished operations, which the replica will miss",
+            &operations,
         ),
         problem(
             &codes::PARTLY_PUBLISHED,

@@ -5,6 +5,7 @@ use pgcapture_engine::{
     apply::superusers::{Copied, Promotions},
     codes::initial_copy as codes,
     dump::TableName,
+    excerpt::short_list,
     tables::coverage::sql_name,
 };
 
@@ -12,7 +13,9 @@ use super::{
     CopyError, Plan, Refreshes, Scope, code_entries::entries_sql, locale::adopt_monetary_locale,
     superuser_code,
 };
-use crate::postgres::{Connection, PgError, quote_literal, superusers};
+use crate::postgres::{
+    Connection, PgError, ownership::untrusted_namesakes, quote_literal, superusers,
+};
 
 /// Maximum number of names in one message.
 const REPORTED_MAX: usize = 20;
@@ -209,7 +212,7 @@ impl Plan {
 
 #[derive(Debug, Default)]
 pub(super) struct Obstacles {
-    /// The problems that prevent creating the whole schema on the replica.
+    /// The problems that prevent creating the schema on the replica.
     pub(super) errors: Vec<CopyError>,
     /// Names the roles whose DDL the replica would reject, because they are superusers only there.
     pub(super) promoted_authors: Option<String>,
@@ -220,9 +223,29 @@ pub(super) async fn obstacles(
     replica: &mut Connection,
     plan: &Plan,
 ) -> Result<Obstacles, CopyError> {
-    if !plan.is_whole {
-        return Ok(Obstacles::default());
+    let namesakes = untrusted_namesakes(source, replica, &plan.extensions).await;
+    let namesakes = namesakes.map_err(CopyError::on_target("check the extensions' objects"))?;
+    if !namesakes.is_empty() {
+        let names = short_list(&namesakes, REPORTED_MAX, ", ");
+        let text = format!(
+            "an untrusted role owns objects on the replica that belong to the source's extensions: {names}"
+        );
+        return Ok(Obstacles {
+            errors: vec![CopyError::check(&codes::NOT_EMPTY, text)],
+            promoted_authors: None,
+        });
     }
+    match plan.is_whole {
+        true => whole_schema_obstacles(source, replica, plan).await,
+        false => Ok(Obstacles::default()),
+    }
+}
+
+async fn whole_schema_obstacles(
+    source: &mut Connection,
+    replica: &mut Connection,
+    plan: &Plan,
+) -> Result<Obstacles, CopyError> {
     let roles = used_roles(source).await;
     let roles = roles.map_err(CopyError::on_source("list the roles that the schema uses"))?;
     let roles = check_roles(replica, &roles).await;

@@ -17,8 +17,7 @@ use pgcapture_engine::{
 use crate::{
     log::{ChangeLog, reach::complete_before},
     postgres::{
-        Connection, PgError, Row, connection::wire::Wire, quote_literal,
-        schema_owners::check_owners,
+        Connection, PgError, Row, connection::wire::Wire, ownership::check_owners, quote_literal,
     },
 };
 

@@ -15,8 +15,8 @@ use crate::postgres::{
     catalog::publication_tables,
     catalog_poll::{CatalogPoll, USER_TYPES, connect},
     event_triggers::create_missing_sql,
+    ownership::check_owners,
     quote_literal,
-    schema_owners::check_owners,
 };
 
 /// A name for type `t` that is the same in both databases. Array type names are generated and can

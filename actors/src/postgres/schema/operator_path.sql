@@ -9,8 +9,8 @@ WITH candidates AS (
     WHERE o.oprname = '=' AND o.oid >= 16384 AND o.oprnamespace <> 'pg_catalog'::regnamespace
 ),
 
-overloads (classid, objid, schema_id) AS (
-    SELECT p.tableoid, p.oid, p.pronamespace FROM pg_catalog.pg_proc AS p
+overloads (classid, objid, schema_id, owner_id) AS (
+    SELECT p.tableoid, p.oid, p.pronamespace, p.proowner FROM pg_catalog.pg_proc AS p
     WHERE p.oid >= 16384 AND (
         -- A built-in routine with the same signature hides it. The result is NULL if none has its name.
         SELECT bool_and(b.proargtypes <> p.proargtypes OR p.provariadic <> 0 OR p.pronargdefaults > 0)
@@ -18,7 +18,7 @@ overloads (classid, objid, schema_id) AS (
         WHERE b.proname = p.proname AND b.pronamespace = 'pg_catalog'::regnamespace
     )
     UNION ALL
-    SELECT o.tableoid, o.oid, o.oprnamespace FROM pg_catalog.pg_operator AS o
+    SELECT o.tableoid, o.oid, o.oprnamespace, o.oprowner FROM pg_catalog.pg_operator AS o
     WHERE o.oid >= 16384
 )
 
@@ -31,7 +31,14 @@ WHERE
         SELECT 1 FROM overloads AS v
         WHERE v.schema_id = c.schema_id AND NOT EXISTS (
             SELECT 1 FROM pg_catalog.pg_depend AS d
-            WHERE d.classid = v.classid AND d.objid = v.objid AND d.deptype = 'e'
+            INNER JOIN pg_catalog.pg_roles AS r ON v.owner_id = r.oid
+            WHERE
+                d.classid = v.classid AND d.objid = v.objid AND d.deptype = 'e'
+                -- An extension's owner can add its own routines to it. A managed service's administrator has CREATEROLE.
+                AND (
+                    pg_has_role(r.oid, session_user, 'MEMBER')
+                    OR r.rolcreaterole AND NOT (SELECT u.rolsuper FROM pg_catalog.pg_roles AS u WHERE u.rolname = session_user)
+                )
         )
     )
     -- The operators of an extension such as intarray fit built-in types better than the polymorphic built-in ones.

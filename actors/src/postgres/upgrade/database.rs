@@ -16,8 +16,8 @@ use crate::postgres::{
     catalog,
     event_triggers::{FIRES_ON_REPLICA, scripts_query},
     history::switches,
+    ownership::check_owners,
     quote_literal,
-    schema_owners::check_owners,
 };
 
 /// The application's relations, as `c` in schema `n`. Excludes those that belong to PostgreSQL,

@@ -17,6 +17,9 @@ const FACTS: &str = include_str!("globals.sql");
 const LOGIN_ROLES: &str = "SELECT quote_ident(rolname) FROM pg_roles WHERE rolcanlogin AND NOT rolsuper \
      AND rolname <> session_user AND has_database_privilege(oid, current_database(), 'CONNECT')";
 
+/// Selects our login's name as it appears in the name of a fact.
+const LOGIN_NAME: &str = "SELECT CASE WHEN session_user ~ '^[a-z_][a-z0-9_]*$' THEN session_user ELSE quote_ident(session_user) END::text";
+
 /// Keeps password hashes and setting values out of the server log, if the role has the privilege.
 const UNLOGGED: &str = "DO $$ BEGIN SET LOCAL log_statement = none; SET LOCAL log_min_error_statement = panic; \
      SET LOCAL log_min_duration_statement = -1; SET LOCAL log_min_duration_sample = -1; \
@@ -116,8 +119,7 @@ impl Database {
     /// Adds the roles and the database's settings.
     pub(super) async fn add_globals(&mut self, inventory: &mut Inventory) -> Result<(), PgError> {
         // Skip our own role's password, which is set separately for each server.
-        let own = "SELECT CASE WHEN session_user ~ '^[a-z_][a-z0-9_]*$' THEN session_user ELSE quote_ident(session_user) END::text";
-        let own: String = self.connection.query_value(own, &[]).await?;
+        let own: String = self.connection.query_value(LOGIN_NAME, &[]).await?;
         for fact in self.facts("", 0).await? {
             if fact.topic != Topic::Passwords || fact.name != own {
                 inventory.add(fact.topic, &fact.name, &fact.hash);
@@ -152,6 +154,9 @@ impl Database {
         let known = self.column(known, &[]).await?;
         let is_known = |name: &String| name.contains('.') || known.contains(&name.to_lowercase());
         let is_new = |role: &String| !present.contains_key(&(Topic::Roles, format!("role {role}")));
+        // The old server's roles must not choose the role as which our login acts here.
+        let own: String = self.connection.query_value(LOGIN_NAME, &[]).await?;
+        let own_role = format!("setting role of role {own}");
         for fact in source.facts(&database, major).await? {
             let here = present.get(&(fact.topic, fact.name.clone()));
             let is_due = match fact.topic == Topic::Settings {
@@ -160,6 +165,7 @@ impl Database {
             };
             if let Some(statement) = fact.statement
                 && is_due
+                && fact.name != own_role
                 && fact.setting.iter().all(is_known)
             {
                 let name = match fact.topic == Topic::Passwords {

@@ -8,8 +8,8 @@ use crate::postgres::{
     Config, Connection, Parameter, PgError, Replication, Row,
     apply::position,
     copy::{CopyError, Snapshot},
+    ownership::check_owners,
     read_guard::{self, OwnerReader},
-    schema_owners::check_owners,
 };
 
 /// Pins the settings that affect how values are printed or parsed, beyond those set at login.

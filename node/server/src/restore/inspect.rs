@@ -7,7 +7,7 @@ use std::{
 
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use pgcapture_actors::postgres::{
-    Config, apply::position, catalog, history::commits_between, schema_owners::check_owners,
+    Config, apply::position, catalog, history::commits_between, ownership::check_owners,
     upgrade::Database,
 };
 use pgcapture_engine::{

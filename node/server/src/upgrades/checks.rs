@@ -10,7 +10,7 @@ use pgcapture_actors::{
         catalog::{self, PreflightRequest, preflight},
         copy::unsupported,
         ddl::{DdlRecorder, ddl_capture},
-        schema_owners::check_owners,
+        ownership::check_owners,
         superusers::promotions,
         upgrade::{Database, Globals},
     },

@@ -448,3 +448,22 @@ async fn objects_that_only_one_version_has_are_named_and_halt_nothing() -> Resul
         .await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copied_settings_do_not_change_the_role_of_pgcaptures_login() -> Result<()> {
+    let (mut harness, new) = servers(Server::setup(), Server::setup()).await?;
+    let old = "CREATE ROLE own; CREATE ROLE admin; ALTER DATABASE postgres SET role = own; \
+         ALTER ROLE admin IN DATABASE postgres SET role = own; ALTER ROLE admin IN DATABASE postgres SET work_mem = '5MB'";
+    harness.captures(T, "").await?;
+    harness.server.sql(old).await?;
+    new.sql("CREATE ROLE own; CREATE ROLE admin LOGIN SUPERUSER")
+        .await?;
+    harness.node.set("NEW", &url_as("admin", &new));
+    harness
+        .node
+        .run("upgrade start shop --to $NEW --copy-settings")
+        .await?;
+    let of_login = "SELECT setconfig FROM pg_db_role_setting WHERE setrole = 'admin'::regrole";
+    assert_eq!(new.value(of_login).await?, "{work_mem=5MB}");
+    Ok(())
+}

@@ -13,6 +13,7 @@ use pgcapture_engine::{
             SplitReason, quote_ident, sql_name,
         },
         pattern::TablePattern,
+        watch::Partial,
     },
 };
 
@@ -193,6 +194,7 @@ impl SourcePlan {
         for captured in &found.captured {
             self.report_missing_identity(captured, publication);
         }
+        self.report_omitted_operations(publication);
         let by_partition = found.captured.iter().filter(|it| it.label.is_none());
         let by_partition: Vec<_> = by_partition.map(|it| sql_name(&it.table)).collect();
         if !by_partition.is_empty() {
@@ -221,6 +223,24 @@ impl SourcePlan {
                 .next("no action needed, or remove these tables from the publication");
             self.checks.push(check);
         }
+    }
+
+    fn report_omitted_operations(&mut self, publication: &Publication) {
+        let partial = Partial {
+            operations: publication.omitted_operations(),
+            filtered: Vec::new(),
+        };
+        if partial.is_whole() {
+            return;
+        }
+        let (name, operations) = (&publication.name, partial.operations.join(", "));
+        let text = format!("the existing publication {name} omits {operations}");
+        let next = format!(
+            "if that is not intended, make sure that each table has a replica identity, then run: {}",
+            partial.fix_sql(name)
+        );
+        let check = Check::with_code(CheckSeverity::Warning, &source::PUBLICATION_PARTIAL, text);
+        self.checks.push(check.next(next));
     }
 
     /// Reports published tables without a usable replica identity.

@@ -1,4 +1,4 @@
-//! A role that may create the schema `pgcapture` cannot make pgcapture run its code.
+//! Objects that another role has created with the names that pgcapture uses are refused or reported.
 
 use pgcapture_harness::{Result, Server};
 
@@ -59,4 +59,30 @@ async fn a_schema_of_another_role_is_not_used_in_either_database_on_each_major()
     assert_no_superuser_ran_code(source);
     assert_no_superuser_ran_code(replica);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_checks_name_other_writers_and_unpublished_operations_on_each_major() -> Result<()> {
+    let schema = format!(
+        "{T}; CREATE SCHEMA sales; CREATE TABLE sales.u (id int PRIMARY KEY); \
+         CREATE PUBLICATION theirs FOR TABLE t, sales.u WITH (publish = 'insert, update')"
+    );
+    let pair = Pair::of(&schema, "--publication theirs --ddl off").await?;
+    let (node, add) = (&pair.harness.node, format!("{ADD} --dry-run"));
+    let stand_ins =
+        "CREATE ROLE pgcapture_stand_ins; CREATE ROLE pgcapture_as_app IN ROLE pgcapture_stand_ins";
+    pair.replica.sql(stand_ins).await?;
+    let checks = node
+        .run(&format!("{add} # PGC-I25 … DELETE, TRUNCATE"))
+        .await?;
+    assert!(!checks.stdout.contains("PGC-I27"), "{}", checks.stdout);
+
+    let others = "CREATE ROLE other IN ROLE pgcapture_as_app; CREATE SCHEMA sales AUTHORIZATION other; \
+         ALTER ROLE pgcapture_as_app LOGIN";
+    pair.replica.sql(others).await?;
+    node.run(&format!(
+        "{add} # PGC-I27 … other belongs to pgcapture_as_app … other owns schema sales … pgcapture_as_app can log in"
+    ))
+    .await
+    .map(drop)
 }
