@@ -37,6 +37,8 @@ pub(super) struct Catalog {
     /// Whether event triggers record the schemas at each statement.
     pub(super) records_schemas: bool,
     pub(super) is_pglogical: bool,
+    /// The operations that the publication omits, such as `DELETE`.
+    pub(super) omitted_operations: Vec<&'static str>,
     /// The time on the source's clock just after the other fields were read.
     pub(super) read_at: PgTime,
 }
@@ -71,7 +73,11 @@ pub(super) async fn read(
         }
         let pglogical =
             catalog::pglogical::selection_of_slot(&mut connection, &source.slot).await?;
+        let publication = catalog::publication(&mut connection, &source.publication).await?;
         Ok(Catalog {
+            omitted_operations: publication
+                .map(|it| it.omitted_operations())
+                .unwrap_or_default(),
             is_pglogical: pglogical.is_some(),
             captured,
             schemas,

@@ -208,6 +208,27 @@ fn check_source(source: &Source, rules: &Rules, catalog: &Catalog) -> Vec<Check>
             checks.push(check);
         }
     }
+    checks.extend(stream_warnings(source, rules, catalog));
+    checks
+}
+
+/// Warns of changes that the source's stream does not give to the sink.
+fn stream_warnings(source: &Source, rules: &Rules, catalog: &Catalog) -> Vec<Check> {
+    let (name, mut checks) = (&source.name, Vec::new());
+    if !catalog.omitted_operations.is_empty() {
+        let operations = catalog.omitted_operations.join(", ");
+        let text = format!(
+            "the publication of source {name} omits {operations}, so the target will differ from the source"
+        );
+        let check = Check::with_code(
+            CheckSeverity::Warning,
+            &codes::source::PUBLICATION_PARTIAL,
+            text,
+        );
+        checks.push(check.next(
+            "if that is not intended, publish all operations; `doctor` prints the statement",
+        ));
+    }
     if !catalog.records_schemas {
         let mut text = format!(
             "source {name} does not capture DDL with event triggers, so the sink notices a schema \

@@ -134,3 +134,12 @@ async fn bad_input_is_refused_and_leaves_nothing() -> Result<()> {
     the_subscription_is_reserved(&it).await?;
     a_second_sink_needs_a_takeover(&it).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_checks_warn_of_operations_that_the_publication_omits() -> Result<()> {
+    let it = SinkFixture::without_dump_source(FILLED).await?;
+    let publish = "ALTER PUBLICATION pgcapture_shop SET (publish = 'insert, update')";
+    it.server.sql(publish).await?;
+    let add = "sink add a --to $LAKE/a --dry-run # PGC-S81 … omits DELETE, TRUNCATE, so the target will differ";
+    it.node.run(add).await.map(drop)
+}
