@@ -122,7 +122,7 @@ const TABLE: &[(&str, Code)] = &[
     ("PGC-K18", Code::Unavailable),
     // The subscription belongs to a logical replica.
     ("PGC-A15", Code::FailedPrecondition),
-    // A less privileged role owns a part of the schema `pgcapture`.
+    // An untrusted role owns a part of the schema `pgcapture`.
     ("PGC-A20", Code::FailedPrecondition),
     // The change log cannot be moved.
     ("PGC-L11", Code::FailedPrecondition),

@@ -41,7 +41,7 @@ pub(super) async fn find_untrusted(
     Ok(found.into_iter().next())
 }
 
-/// Fails if an untrusted role owns the schema or one of its objects. Call it before a session first uses them.
+/// Fails if an untrusted role owns the schema or one of its objects. Call it before using them.
 pub async fn check_owners(connection: &mut Connection) -> Result<(), PgError> {
     match find_untrusted(connection, "").await? {
         Some(object) => Err(PgError::check(&UNTRUSTED_OWNER, object)),
@@ -68,8 +68,8 @@ pub(super) async fn untrusted_writers(
     replica.query_column(&sql, &[&schemas]).await
 }
 
-/// Returns the replica's objects that have an untrusted owner, and the name of a superuser's member of one of the
-/// source's `extensions`. The copy would trust them, because it looks for code only on the source.
+/// Returns the untrusted objects on the replica that have the same name as a member of the source's `extensions`. The copy
+/// looks for code only on the source, and trusts such a member if a superuser owns it there.
 pub(super) async fn untrusted_namesakes(
     source: &mut Connection,
     replica: &mut Connection,

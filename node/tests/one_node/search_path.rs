@@ -140,6 +140,7 @@ async fn behind_a_pooler_the_databases_role_is_refused_with_a_statement_that_ove
         .await?;
     for ignoring in [IGNORING.to_owned(), format!("{IGNORING},role")] {
         let settings = format!("{ignoring}\npool_mode = session");
+        // A new pooler has no server sessions from before the statement.
         let connect = async || -> Result<_> {
             let pooler = PgBouncer::with_settings(&server, &settings).await?;
             let mut connection =
@@ -149,7 +150,7 @@ async fn behind_a_pooler_the_databases_role_is_refused_with_a_statement_that_ove
                 .await?)
         };
         let refusal = connect().await.unwrap_err().to_string();
-        let (_, statement) = refusal.split_once("run: ").expect(&refusal);
+        let (_, statement) = refusal.split_once("to the server: ").expect(&refusal);
         administrator.sql(statement).await?;
         assert_eq!(connect().await?, "postgres");
         administrator

@@ -202,7 +202,8 @@ pub const UNTRUSTED_OWNER: ErrorCode = ErrorCode {
     title: "an untrusted role owns the schema pgcapture or one of its objects",
     text: "Replicas and upgrades keep their state in this schema. The owner of an object there could run its code with the \
            privileges of pgcapture's role, so pgcapture does not use the schema. This error also occurs after a restore by \
-           the database's owner, or after a replica has been given another role. A member of pgcapture's role is trusted.",
-    next: "if pgcapture did not create the object, drop it; otherwise transfer the schema and its objects to pgcapture's \
-           role, or make their owner a member of that role",
+           the database's owner, or after a replica has been given another role. Do not drop the table `sources` of a replica, \
+           because it holds the position.",
+    next: "review the object; if it belongs there, transfer it to the role that applies the changes, and connect as that \
+           role; otherwise drop it (docs/security.md)",
 };

@@ -2,7 +2,7 @@
 //!
 //! A replica needs their definitions, because a statement such as `ADD PRIMARY KEY` makes them captured.
 
-use crate::postgres::{Connection, PgError, ownership::find_untrusted};
+use crate::postgres::{Connection, PgError, ddl::ddl_capture};
 
 const HAS_PATTERNS: &str = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
      WHERE nspname = 'pgcapture' AND relname = 'ddl_patterns' \
@@ -25,9 +25,9 @@ pub(super) async fn selected_tables(
     source: &mut Connection,
     publication: &str,
 ) -> Result<Option<Vec<u32>>, PgError> {
-    // A relation with an untrusted owner is not the one that the event triggers use.
+    // Without DDL capture, any role could have created a view with the table's name.
     if !source.query_value::<bool>(HAS_PATTERNS, &[]).await?
-        || find_untrusted(source, "ddl_patterns").await?.is_some()
+        || !ddl_capture(source, publication).await?.has_functions
     {
         return Ok(None);
     }

@@ -154,7 +154,7 @@ impl Database {
         let known = self.column(known, &[]).await?;
         let is_known = |name: &String| name.contains('.') || known.contains(&name.to_lowercase());
         let is_new = |role: &String| !present.contains_key(&(Topic::Roles, format!("role {role}")));
-        // The old server's roles must not choose the role as which our login acts here.
+        // The old server's roles must not make our login act as another role here.
         let own: String = self.connection.query_value(LOGIN_NAME, &[]).await?;
         let own_role = format!("setting role of role {own}");
         for fact in source.facts(&database, major).await? {
@@ -165,7 +165,7 @@ impl Database {
             };
             if let Some(statement) = fact.statement
                 && is_due
-                && fact.name != own_role
+                && (fact.name != own_role || statement.ends_with(" TO 'none'"))
                 && fact.setting.iter().all(is_known)
             {
                 let name = match fact.topic == Topic::Passwords {

@@ -465,5 +465,13 @@ async fn copied_settings_do_not_change_the_role_of_pgcaptures_login() -> Result<
         .await?;
     let of_login = "SELECT setconfig FROM pg_db_role_setting WHERE setrole = 'admin'::regrole";
     assert_eq!(new.value(of_login).await?, "{work_mem=5MB}");
+
+    let own_role = "SET ROLE NONE; ALTER ROLE admin IN DATABASE postgres SET role = none";
+    harness.server.sql(own_role).await?;
+    harness
+        .node
+        .run("upgrade start shop --to $NEW --copy-settings")
+        .await?;
+    assert_eq!(new.value(of_login).await?, "{work_mem=5MB,role=none}");
     Ok(())
 }
