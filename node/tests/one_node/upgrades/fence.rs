@@ -3,6 +3,7 @@
 use std::{process::Command, time::Duration};
 
 use pgcapture_harness::{PgBouncer, Result, Session, Stop};
+use rustix::process::Signal;
 
 use super::{LONG_DOWNTIME, TICKET, assert_fenced, upgraded};
 
@@ -67,6 +68,24 @@ async fn both_fences_hold_from_the_comparison_to_the_commit() -> Result<()> {
     node.run("upgrade status shop --until done # aborted … PGC-U06")
         .await?;
     assert_eq!(old.value(TICKET).await?, "1");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_untrusted_object_does_not_keep_the_fence_of_a_cancelled_cutover() -> Result<()> {
+    let (harness, new) = upgraded().await?;
+    let (node, old) = (&harness.node, &harness.server);
+    let _holder = super::block_switchover(&new).await?;
+    let mut cutover = node.start(&format!("upgrade cutover shop --no-verify {LONG_DOWNTIME}"))?;
+    cutover.until_output("set the sequences").await?;
+    assert_fenced(old).await;
+    let untrusted = "BEGIN READ WRITE; SET LOCAL session_replication_role = replica; CREATE ROLE app; \
+         CREATE TABLE IF NOT EXISTS pgcapture.sources (id text); ALTER TABLE pgcapture.sources OWNER TO app; COMMIT";
+    old.sql(untrusted).await?;
+    assert_eq!(cutover.terminate(Signal::INT).await?, Some(1));
+    assert_eq!(old.value(TICKET).await?, "1");
+    let log = node.log();
+    assert!(log.contains("the source's own apply position"), "{log}");
     Ok(())
 }
 
