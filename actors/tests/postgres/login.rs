@@ -305,11 +305,13 @@ async fn a_role_is_assumed_only_if_the_login_or_the_address_sets_it_on_each_majo
     };
     assert_eq!(user(&config, Replication::Off).await, "postgres");
     assert_eq!(user(&config, Replication::Database).await, "postgres");
-    let address = format!("{}?options=-c%20role%3Dchosen", server.url("postgres"));
-    assert_eq!(
-        user(&Config::parse(&address).unwrap(), Replication::Off).await,
-        "chosen"
-    );
+    for name in ["role", "ROLE"] {
+        let address = format!("{}?options=-c%20{name}%3Dchosen", server.url("postgres"));
+        assert_eq!(
+            user(&Config::parse(&address).unwrap(), Replication::Off).await,
+            "chosen"
+        );
+    }
     let address = format!(
         "{}?options=-c%20other.role%3Dchosen",
         server.url("postgres")

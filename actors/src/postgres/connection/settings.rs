@@ -102,8 +102,8 @@ pub(super) fn at_login(config: &Config, settings: Settings) -> Vec<(&str, &str)>
 pub(super) fn required(config: &Config) -> BTreeMap<&str, &str> {
     let mut required = BTreeMap::from(TEXT_FORMATS);
     // Keep a role that the address chooses.
-    let mut options = config.options.split_whitespace();
-    if !options.any(|it| {
+    let options = config.options.to_ascii_lowercase();
+    if !options.split_whitespace().any(|it| {
         it.trim_start_matches("-c")
             .trim_start_matches("--")
             .starts_with("role=")
