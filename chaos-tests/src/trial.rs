@@ -71,8 +71,8 @@ pub(crate) trait Deployment {
     /// Starts the consumers and the sampler that compares the slot with the durable LSN.
     fn observe(&self, trial: &mut Trial);
 
-    /// Chooses the fault with the zero-based index `number`, injects it and heals it. Returns its
-    /// name in the history and its outcome.
+    /// Chooses the next fault, injects it and heals it. `number` counts the trial's faults from zero. Returns
+    /// the fault's name in the history and its outcome.
     ///
     /// Afterwards every process is running but not necessarily ready.
     async fn inject_fault(&mut self, number: u32, rng: &mut StdRng) -> Result<(String, Injection)>;

@@ -530,8 +530,8 @@ impl Endpoint<'_> {
             }
         }
         let what = format!(
-            "the database sets a role, and {} does not pass on the startup parameter that overrides it; \
-             run this statement, and then let the pooler reconnect to the server: {}",
+            "the database or the pooler sets a role, and {} does not pass on the startup parameter that overrides it; \
+             if the database sets it, run this statement, and then let the pooler reconnect to the server: {}",
             self.host,
             row.value::<String>()?
         );

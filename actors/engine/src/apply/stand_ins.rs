@@ -165,7 +165,7 @@ pub fn owner_changes(
     changes.collect()
 }
 
-/// Returns the objects of `after` that `before` lacks, with `owner` as their owner.
+/// Returns the objects of `after` that `before` lacks, and sets their owner to `owner`.
 #[must_use]
 pub fn new_objects(
     before: &[OwnedObject],

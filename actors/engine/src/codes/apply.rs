@@ -201,9 +201,10 @@ pub const UNTRUSTED_OWNER: ErrorCode = ErrorCode {
     code: "PGC-A20",
     title: "an untrusted role owns the schema pgcapture or one of its objects",
     text: "Replicas and upgrades keep their state in this schema. The owner of an object there could run its code with the \
-           privileges of pgcapture's role, so pgcapture does not use the schema. This error also occurs after a restore by \
-           the database's owner, or after a replica has been given another role. Do not drop the table `sources` of a replica, \
-           because it holds the position.",
-    next: "review the object; if it belongs there, transfer it to the role that applies the changes, and connect as that \
-           role; otherwise drop it (docs/security.md)",
+           privileges of pgcapture's role, so pgcapture does not use the schema. This error can also occur if the database's \
+           owner has restored a backup, or if pgcapture now connects as a different PostgreSQL role. Do not drop the table \
+           `sources` of a replica, because it holds the position.",
+    next: "review the object, and drop it if it is not pgcapture's; if an administrator installed it for DDL capture, \
+           keep its owner and see docs/security.md; otherwise transfer it to the role that applies the changes, and \
+           connect as that role",
 };

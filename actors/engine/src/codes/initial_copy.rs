@@ -47,7 +47,8 @@ pub const NOT_EMPTY: ErrorCode = ErrorCode {
     code: "PGC-I02",
     title: "an object with that name already exists in the replica's database",
     text: "The initial copy creates the tables and their dependencies itself. It never writes to a table \
-           that it did not create, because the existing rows would be mixed with the source's rows.",
+           that it did not create, because the existing rows would be mixed with the source's rows. The copy also \
+           fails if an untrusted role owns an extension's object, because that role could make the copy run its code.",
     next: "specify an empty database in the url, or drop or rename the object named in the message",
 };
 
@@ -284,5 +285,6 @@ pub const OTHER_WRITERS: ErrorCode = ErrorCode {
     title: "other roles could read or replace the replicated tables",
     text: "The initial copy uses the schemas and stand-in roles that already exist on the replica. A schema's owner may drop \
            and recreate any table in it. Whoever can act as a stand-in owns that stand-in's tables.",
-    next: "if these roles must not have such access, change the schema's owner, or revoke the membership or LOGIN",
+    next: "if these roles must not have such access, change the schema's owner, revoke the role's membership in the \
+           stand-in, or make the stand-in NOLOGIN",
 };

@@ -620,7 +620,8 @@ pub const POOLER: ErrorCode = ErrorCode {
     title: "the address points to a connection pooler",
     text: "The pooler shares server sessions between its clients, as in transaction mode, so pgcapture's \
            settings and locks would reach the application. Or it rejects pgcapture's startup parameters, or \
-           replication connections, as PgBouncer does before 1.23. Nothing was created or changed.",
+           replication connections, as PgBouncer does before 1.23. Or its sessions start with a role that \
+           pgcapture cannot override. Nothing was created or changed.",
     next: "Specify PostgreSQL's own host and port, not the pooler's.",
 };
 

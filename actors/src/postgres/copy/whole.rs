@@ -228,7 +228,8 @@ pub(super) async fn obstacles(
     if !namesakes.is_empty() {
         let names = short_list(&namesakes, REPORTED_MAX, ", ");
         let text = format!(
-            "an untrusted role owns objects on the replica that belong to the source's extensions: {names}"
+            "an untrusted role owns objects on the replica that belong to the source's extensions: {names}; \
+             review them, and make a superuser the owner of those that are the extensions' own"
         );
         return Ok(Obstacles {
             errors: vec![CopyError::check(&codes::NOT_EMPTY, text)],

@@ -85,7 +85,7 @@ impl DumpControlService {
         Arc::clone(&self.consensus.state().borrow())
     }
 
-    /// Returns the relay if it is responsible for a resolved uri.
+    /// Returns the relay, if there is one, for a `uri` that the resolver has returned and that names no known stream.
     fn relay_for(&self, uri: &str) -> Option<&RelayHandle> {
         let relay = self.relay.as_ref();
         relay.filter(|_| !uri.is_empty() && self.known_subscription(uri).is_err())

@@ -64,7 +64,7 @@ pub struct SubscriptionStatus {
 /// The most recent contact with a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LastSeen {
-    /// The current time while a session is connected.
+    /// When the last session ended, or the current time if a session is connected.
     pub at: PgTime,
     /// Whether all connected sessions, or else the last session, set the option `Gaps`.
     pub receives_gaps: bool,
