@@ -2,6 +2,7 @@
 //! pgcapture's objects.
 
 mod cleanup;
+mod counters;
 mod database;
 mod extensions;
 mod fence;

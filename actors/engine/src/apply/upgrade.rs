@@ -28,6 +28,15 @@ pub enum Topic {
     UnloggedPartitions,
     /// Columns that store OIDs, such as `regclass`.
     OidColumns,
+    /// Columns that store 64-bit transaction IDs or snapshots, and routines that read the current ones. The value is
+    /// `column` or `routine`.
+    TransactionIds,
+    /// Columns that store 32-bit transaction IDs, which have no epoch.
+    ShortTransactionIds,
+    /// Columns that store WAL positions, and routines that read the current one. The value is `column` or `routine`.
+    WalPositions,
+    /// The server's next `transaction` ID and its `wal` position, as decimal numbers.
+    Counters,
     /// Stored generated columns that use text search or a function which is not built in. Both may
     /// have changed.
     Recomputed,
@@ -209,6 +218,90 @@ pub struct Obstacle {
     pub text: String,
     /// Whether the finding must be fixed before a switchover.
     pub is_error: bool,
+    /// Replaces the advice of the error code.
+    pub next: Option<String>,
+}
+
+/// A counter that belongs to a server, and whose values an application can store in its rows.
+struct Counter {
+    /// The item of [`Topic::Counters`].
+    name: &'static str,
+    dependents: Topic,
+    values: &'static str,
+    /// The suggested value is a multiple of this step, so that the advice rarely changes.
+    step: u64,
+    /// Returns the option of `pg_resetwal` that sets the counter to a number of steps.
+    reset_option: fn(u64) -> String,
+}
+
+const COUNTERS: [Counter; 2] = [
+    Counter {
+        name: "transaction",
+        dependents: Topic::TransactionIds,
+        values: "transaction IDs",
+        step: 1 << 32,
+        reset_option: |epoch| format!("-e {epoch}"),
+    },
+    Counter {
+        name: "wal",
+        dependents: Topic::WalPositions,
+        values: "WAL positions",
+        step: 1 << 40,
+        // A WAL file's name has the timeline, the position divided by 2^32, and a segment number. `pg_resetwal` keeps
+        // the server's timeline if that is higher.
+        reset_option: |steps| format!("-l 00000001{:08X}00000000", steps << 8),
+    },
+];
+
+impl Counter {
+    /// Warns of the objects that depend on this counter, even if the other server is ahead, because the opposite
+    /// switchover then has the problem.
+    fn obstacle(&self, source: &Inventory, other: &Inventory) -> Option<Obstacle> {
+        let mut dependents = Vec::from_iter(source.of(self.dependents));
+        // Raising the epoch does not help an xid column, whatever its default. It has its own warning.
+        dependents.retain(|(name, _)| source.get(Topic::ShortTransactionIds, name).is_none());
+        // Columns come first, because a long list is truncated.
+        dependents.sort_by_key(|(_, kind)| *kind);
+        let names = Vec::from_iter(dependents.iter().map(|(name, _)| (*name).to_owned()));
+        if names.is_empty() {
+            return None;
+        }
+        let read = |it: &Inventory| it.get(Topic::Counters, self.name)?.parse::<u64>().ok();
+        let (ours, theirs) = (read(source)?, read(other)?);
+        // The advice is still shown after the switchover, when the other server has become the source.
+        let raise = format!(
+            "if the application compares or sorts these values, stop the other server and run `pg_resetwal {} DATADIR` \
+             there, but only before the switchover: on a source, it destroys the slot",
+            (self.reset_option)(ours / self.step + 2)
+        );
+        // The source keeps counting until the switchover, so a small lead is not enough.
+        let (state, advice) = match theirs.checked_sub(ours) {
+            None => (
+                "is behind, so new values will be lower than stored ones and readers can miss rows",
+                raise.as_str(),
+            ),
+            Some(lead) if lead < self.step / 4 => (
+                "is only slightly ahead, so the source can overtake it and readers can then miss rows",
+                raise.as_str(),
+            ),
+            Some(_) => (
+                "is ahead, so new values will be higher than stored ones",
+                "the opposite switchover will find a counter that is behind, so raise that counter after this switchover",
+            ),
+        };
+        Some(Obstacle {
+            error_code: &codes::DIFFERS,
+            text: format!(
+                "columns and routines that use {}; the other server's counter {state}: {}",
+                self.values,
+                listed(&names)
+            ),
+            is_error: false,
+            next: Some(format!(
+                "{advice}; first read \"Stored transaction IDs and WAL positions\" in docs/upgrades.md"
+            )),
+        })
+    }
 }
 
 /// Compares the source with the database that would replace it. With `is_partial`, data that would
@@ -258,6 +351,8 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         (differs, "roles whose DDL would halt the replication, unless you grant them to pgcapture's role on both servers",
             source.unassumable_authors(other)),
         (differs, "columns that store OIDs, which differ in the other database", source.names(Topic::OidColumns)),
+        (differs, "columns that store 32-bit transaction IDs (xid), which identify different transactions on the other server",
+            source.names(Topic::ShortTransactionIds)),
         (differs, "login triggers; disable those that write until the upgrade is finished, or logins to the read-only database fail",
             source.names(Topic::LoginTriggers)),
         (differs, "generated columns that are computed again, with the current version of their functions", source.names(Topic::Recomputed)),
@@ -276,8 +371,10 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         error_code,
         text: format!("{what}: {}", listed(&names)),
         is_error,
+        next: None,
     });
-    obstacles.collect()
+    let counters = COUNTERS.iter().filter_map(|it| it.obstacle(source, other));
+    obstacles.chain(counters).collect()
 }
 
 /// Lists the first few names and counts the rest.
@@ -326,6 +423,35 @@ mod tests {
             ],
             [2, 1, 0, 1, 0]
         );
+    }
+
+    #[test]
+    fn stored_counter_values_are_a_warning_that_compares_the_servers() {
+        let (ids, wal) = (
+            ("transaction", Topic::TransactionIds),
+            ("wal", Topic::WalPositions),
+        );
+        #[rustfmt::skip]
+        let cases = [
+            (ids, 900_u64, 800_u64, "is behind", "-e 2 "),
+            (ids, (4 << 32) - 1, 4 << 32, "only slightly ahead", "-e 5 "),
+            (ids, (4 << 32) - 1, 5 << 32, "is ahead", "opposite"),
+            (wal, 1 << 40, 1 << 30, "is behind", "-l 000000010000030000000000 "),
+            (wal, 1 << 30, 2 << 40, "is ahead", "opposite"),
+        ];
+        for ((counter, topic), ours, theirs, state, advice) in cases {
+            let (mut source, mut other) = (Inventory::default(), Inventory::default());
+            source.add(Topic::Counters, counter, &ours.to_string());
+            other.add(Topic::Counters, counter, &theirs.to_string());
+            assert_eq!(obstacles(&source, &other, false), []);
+            source.add(topic, "routine shop.append()", "routine");
+            source.add(topic, "shop.outbox.at", "column");
+            let found = obstacles(&source, &other, false).remove(0);
+            assert!(!found.is_error && found.text.contains(state), "{found:?}");
+            let names = ": shop.outbox.at, routine shop.append()";
+            assert!(found.text.ends_with(names), "{found:?}");
+            assert!(found.next.is_some_and(|it| it.contains(advice)), "{advice}");
+        }
     }
 
     #[test]

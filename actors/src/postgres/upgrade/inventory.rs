@@ -338,6 +338,7 @@ impl Database {
             .await?;
         self.add_globals(&mut inventory).await?;
         self.add_server_settings(&mut inventory).await?;
+        self.add_counters(&mut inventory).await?;
         if let Some(name) = exposed_publication(&mut self.connection, publication, slot).await? {
             inventory.add(Topic::ExposedPublications, &name, "");
         }

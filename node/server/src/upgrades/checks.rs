@@ -19,7 +19,7 @@ use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
     apply::{
         superusers::Copied,
-        upgrade::{Inventory, Topic, listed, obstacles},
+        upgrade::{Inventory, Obstacle, Topic, listed, obstacles},
     },
     cluster::{Origin, Source},
     codes::{
@@ -267,10 +267,7 @@ impl Upgrades {
             );
         }
         for obstacle in obstacles(&ours, &theirs, options.is_partial) {
-            match obstacle.is_error {
-                true => plan.fail(obstacle.error_code, obstacle.text),
-                false => plan.warn(obstacle.error_code, obstacle.text),
-            }
+            plan.checks.push(check_of(obstacle));
         }
         let copied = Copied {
             objects: is_new,
@@ -333,6 +330,18 @@ impl Upgrades {
                 source.name
             ));
         }
+    }
+}
+
+fn check_of(obstacle: Obstacle) -> Check {
+    let severity = match obstacle.is_error {
+        true => CheckSeverity::Error,
+        false => CheckSeverity::Warning,
+    };
+    let check = Check::with_code(severity, obstacle.error_code, obstacle.text);
+    match obstacle.next {
+        Some(next) => check.next(next),
+        None => check,
     }
 }
 

@@ -18,6 +18,15 @@ CREATE TABLE events (at int) PARTITION BY RANGE (at);
 CREATE TABLE events_1 PARTITION OF events DEFAULT;
 ALTER TABLE events_1 REPLICA IDENTITY NOTHING;
 CREATE TABLE system_user (id int PRIMARY KEY);
+CREATE DOMAIN stamp AS bigint DEFAULT txid_current();
+CREATE DOMAIN horizon AS pg_snapshot;
+CREATE TYPE progress AS (horizons horizon [], lsn pg_lsn);
+ALTER TABLE events ADD tx xid8 DEFAULT pg_current_xact_id();
+ALTER TABLE system_user
+ADD a numeric DEFAULT pg_current_xact_id()::text::numeric, ADD b stamp, ADD c progress, ADD d txid_snapshot,
+ADD e xid DEFAULT pg_current_xact_id()::xid, ADD f text DEFAULT pg_current_wal_insert_lsn(), ADD g text DEFAULT 'txid_current()';
+CREATE FUNCTION atomic_id() RETURNS bigint RETURN txid_current();
+CREATE FUNCTION quoted_id() RETURNS bigint LANGUAGE plpgsql AS 'BEGIN RETURN TXID_CURRENT (); END';
 INSERT INTO posts (title) VALUES ('One');
 INSERT INTO "no ""key""" VALUES ('a');
 INSERT INTO events VALUES (1);

@@ -62,7 +62,10 @@ async fn upgrade_options_migrate_a_complex_database_from_14_to_18_and_back() -> 
     let options = "--to $NEW --copy-roles --copy-settings --replica-identity-full";
     let plan = format!(
         "upgrade start shop --to $NEW # 3: PGC-U03 … events_1 … --copy-settings … role app … public.posts … store OIDs … public.system_user.relations
-         upgrade plan shop {options} --timeout 2m # start copies … accepted the schema … 0 errors"
+         upgrade plan shop {options} --timeout 2m # start copies … (xid) … : public.system_user.e … use transaction IDs \
+         … : public.events.tx, public.system_user.a, public.system_user.b, public.system_user.c, public.system_user.d, \
+         routine public.atomic_id(), routine public.quoted_id() … pg_resetwal -e 2 … use WAL positions \
+         … : public.system_user.c, public.system_user.f … pg_resetwal -l … accepted the schema … 0 errors"
     );
     harness.node.run(&plan).await?;
     assert_eq!(new.value("SELECT to_regrole('app') IS NULL").await?, "t");
@@ -84,7 +87,7 @@ async fn upgrade_options_migrate_a_complex_database_from_14_to_18_and_back() -> 
          CREATE MATERIALIZED VIEW of_superuser AS SELECT one(); GRANT SELECT ON of_superuser TO owner";
     old.sql(of_superuser).await?;
     let cutover = format!(
-        "upgrade cutover shop {LONG_DOWNTIME} # cutover, done … inverse … division by zero \
+        "upgrade cutover shop {LONG_DOWNTIME} # cutover, done … public.events.tx … pg_resetwal -e 2 … inverse … division by zero \
          … a superuser owns materialized view public.of_superuser"
     );
     harness.node.run(&cutover).await?;
