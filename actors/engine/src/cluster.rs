@@ -21,6 +21,7 @@ mod follower;
 
 mod origin_database;
 mod readers;
+mod required_ddl;
 mod switch_report;
 mod unfencing;
 mod unverified;

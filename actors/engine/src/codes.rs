@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod config;
 pub mod dump;
 mod error_code;
+pub mod source_ddl;
 
 pub mod dump_source;
 pub mod gateway;
@@ -29,6 +30,7 @@ pub fn all() -> impl Iterator<Item = &'static ErrorCode> {
         config::ALL,
         cluster::ALL,
         source::ALL,
+        source_ddl::ALL,
         log::ALL,
         pulsar::ALL,
         gateway::ALL,

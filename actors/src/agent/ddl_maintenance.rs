@@ -25,7 +25,7 @@ pub(super) async fn run(
     ddl: &mut DdlCapture,
 ) -> Result<bool, PgError> {
     let steps = async {
-        warn_if_switched_off(parts, connection, *ddl).await?;
+        warn_if_not_captured(parts, connection, wanted, *ddl).await?;
         update(parts, connection, ddl).await?;
         warn_if_altered(parts, connection, wanted, *ddl).await?;
         Ok(!ddl.is_current() || configure_triggers(parts, connection, wanted).await?)
@@ -41,12 +41,27 @@ pub(super) async fn run(
     }
 }
 
-/// Warns while the setting `event_triggers` keeps installed triggers from firing.
-async fn warn_if_switched_off(
+/// Warns while required DDL capture is missing, or the setting `event_triggers` keeps installed triggers from firing.
+async fn warn_if_not_captured(
     parts: &PipelineParts,
     connection: &mut Connection,
+    wanted: &CaptureSpec,
     ddl: DdlCapture,
 ) -> Result<(), PgError> {
+    if wanted.is_ddl_required && ddl.captured_by() == DdlRecorder::Disabled {
+        let name = &parts.spec.source;
+        let warning = Diagnostic {
+            code: DDL_MISSING.code,
+            text: "the source was added with --ddl require, but its DDL is no longer captured, so replicas can differ"
+                .to_owned(),
+            next: format!(
+                "run `pgcapture source ddl install {name}`; if you no longer need DDL capture, run \
+                 `pgcapture source ddl remove {name}`"
+            ),
+        };
+        warnings::update(parts, &[DDL_MISSING.code], vec![warning]);
+        return Ok(());
+    }
     let resets = match ddl.is_published {
         true => trigger_setting_resets(connection).await?,
         false => Vec::new(),

@@ -236,6 +236,8 @@ pub struct CaptureSpec {
     pub owns_publication: bool,
     /// Whether the source has logical replicas.
     pub has_replicas: bool,
+    /// Whether the source was added with `--ddl require`.
+    pub is_ddl_required: bool,
     /// The stream on which a dump can be requested.
     pub stream: String,
 }

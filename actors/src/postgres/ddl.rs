@@ -250,14 +250,6 @@ pub async fn change_ddl_capture(connection: &mut Connection, sql: &str) -> Resul
     connection.batch_execute(sql).await
 }
 
-/// Dry-runs the installation, and returns the server's error message if it fails. A dry run is
-/// needed because managed services differ in who may create event triggers.
-pub async fn dry_run_ddl_capture(connection: &mut Connection) -> Result<Option<String>, PgError> {
-    // Compiling the functions tests no privilege, and takes about a quarter of the time.
-    let sql = format!("SET LOCAL check_function_bodies = off; {}", *INSTALL);
-    dry_run(connection, &sql).await
-}
-
 /// Returns whether the `pgcapture` extension is available on the server, can be created by this
 /// role, and would work.
 pub async fn can_create_extension(connection: &mut Connection) -> Result<bool, PgError> {
@@ -275,27 +267,29 @@ pub async fn can_create_extension(connection: &mut Connection) -> Result<bool, P
     );
     match roll_back_after(connection, &works).await? {
         Ok(rows) => only(rows)?.value(),
-        Err(_message) => Ok(false),
+        Err(_rejection) => Ok(false),
     }
 }
 
 /// Runs statements in a transaction that is rolled back, and returns the server's error message if
 /// they fail.
 pub async fn dry_run(connection: &mut Connection, sql: &str) -> Result<Option<String>, PgError> {
-    Ok(roll_back_after(connection, sql).await?.err())
+    let rejection = roll_back_after(connection, sql).await?.err();
+    Ok(rejection.and_then(|error| Some(error.server_error()?.message.clone())))
 }
 
-async fn roll_back_after(
+/// Runs statements in a transaction that is rolled back. The inner error is always a [`PgError::Server`].
+pub(super) async fn roll_back_after(
     connection: &mut Connection,
     sql: &str,
-) -> Result<Result<Vec<Row>, String>, PgError> {
+) -> Result<Result<Vec<Row>, PgError>, PgError> {
     let begin = format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'");
     connection.batch_execute(&begin).await?;
     let tried = connection.simple_query(sql).await;
     connection.batch_execute("ROLLBACK").await?;
     match tried {
         Ok(rows) => Ok(Ok(rows)),
-        Err(PgError::Server(error)) => Ok(Err(error.message.clone())),
+        Err(error @ PgError::Server(_)) => Ok(Err(error)),
         Err(error) => Err(error),
     }
 }

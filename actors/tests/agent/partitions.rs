@@ -56,6 +56,7 @@ impl AgentHost for WatchingHost {
             selection: TableSpec::default(),
             owns_publication: false,
             has_replicas: false,
+            is_ddl_required: false,
             stream: "test".to_owned(),
         })
     }

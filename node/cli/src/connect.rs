@@ -65,7 +65,15 @@ impl Interceptor for Token {
 
 /// Connects to the admin API. Each call times out after `--timeout`.
 pub async fn admin(global: &Global) -> Result<AdminClient<Authorised>, Failure> {
-    let channel = connect(global, Some(global.timeout.0)).await?;
+    admin_within(global, global.timeout.0).await
+}
+
+/// Connects to the admin API. Each call times out after `limit`.
+pub(super) async fn admin_within(
+    global: &Global,
+    limit: Duration,
+) -> Result<AdminClient<Authorised>, Failure> {
+    let channel = connect(global, Some(limit)).await?;
     let client = AdminClient::with_interceptor(channel, token(global)?);
     Ok(client.max_decoding_message_size(RESPONSE_BYTES_MAX))
 }

@@ -108,6 +108,8 @@ pub struct Sources {
     routes: OnceLock<Routes>,
     /// Per-source lock, held while the change log is being moved.
     moves: NamedLocks,
+    /// Per-source lock, held while a new source is planned, set up or cleaned up.
+    setups: NamedLocks,
     cluster: ClusterId,
     secrets: Secrets,
     /// The secrets and files that commands may reference.
@@ -164,6 +166,7 @@ impl Sources {
             logs,
             routes: OnceLock::new(),
             moves: NamedLocks::default(),
+            setups: NamedLocks::default(),
             secrets: Secrets::of_sources(config),
             configured_names: config.source.keys().cloned().collect(),
             allowlist: SecretAllowlist::new(config),

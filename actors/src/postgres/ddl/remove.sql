@@ -78,9 +78,10 @@ BEGIN
     END IF;
     DROP TABLE IF EXISTS pgcapture.ddl_logs, pgcapture.ddl_patterns, pgcapture.ddl_state;
     DROP SEQUENCE IF EXISTS pgcapture.ddl_place, pgcapture.ddl_own, pgcapture.ddl_nested;
-    FOR made IN SELECT unnest(ours)::regprocedure LOOP
-        EXECUTE 'DROP FUNCTION ' || made;
-    END LOOP;
+    -- One statement, because the database's own event triggers run for each statement and may be slow.
+    IF cardinality(ours) > 0 THEN
+        EXECUTE 'DROP FUNCTION ' || array_to_string(ours::regprocedure[], ', ');
+    END IF;
     BEGIN
         DROP SCHEMA IF EXISTS pgcapture;
     EXCEPTION WHEN dependent_objects_still_exist THEN

@@ -3,7 +3,7 @@
 //! A step that needs several calls can be interrupted between them. The next plan then has an
 //! update for the remaining settings.
 
-use std::str::FromStr;
+use std::{str::FromStr, time::Duration};
 
 use pgcapture_config::units::{Percent, Rate, Size, Span};
 use pgcapture_engine::{
@@ -154,7 +154,13 @@ impl Runner<'_> {
             take_slot,
             ddl,
         };
-        let added = source::add::add(self.global, self.clients.admin.clone(), request).await?;
+        let added = source::add::add(
+            self.global,
+            self.clients.admin.clone(),
+            request,
+            Duration::ZERO,
+        )
+        .await?;
         let mut checks = Vec::new();
         if added.on_gap != settings.text(key::ON_GAP) {
             let request = ChangeSourceRequest {

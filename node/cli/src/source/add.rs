@@ -5,7 +5,7 @@ use std::{convert::Infallible, time::Duration};
 use clap::Args;
 use pgcapture_api::source::{AddPlanView, SourceView};
 use pgcapture_engine::{
-    codes::{node, source},
+    codes::{node, source, source_ddl},
     log::backend::LogBackend,
 };
 use pgcapture_proto::admin::v1::{
@@ -27,6 +27,9 @@ use crate::{
 
 /// Interval for polling the node for transactions that block slot creation.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The longest extension of `--timeout` for a database with slow event triggers.
+const EXTENSION_MAX: Duration = Duration::from_secs(600);
 
 /// Arguments of `source add`.
 #[derive(Args, Debug)]
@@ -143,7 +146,12 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
         take_slot,
         ddl,
     };
-    let mut view = SourceView::from(add(global, client, request).await?);
+    let estimate = Duration::from_micros(plan.estimated_micros.try_into().unwrap_or(0));
+    if !estimate.is_zero() {
+        let extension = (estimate * 2).min(EXTENSION_MAX);
+        client = connect::admin_within(global, global.timeout.0.saturating_add(extension)).await?;
+    }
+    let mut view = SourceView::from(add(global, client, request, estimate).await?);
     // Show the planned tables, because the agent reports its tables only some seconds after it has started.
     if view.status.tables.is_none() && global.output.is_human_readable() {
         view.captured_tables = plan.tables;
@@ -190,11 +198,12 @@ fn reject_ignored_options(
 }
 
 /// Adds the source and reports the transactions that block slot creation. Cancelling the command
-/// cancels the operation on the node.
+/// cancels the operation on the node. `estimate` is zero unless the plan has found slow event triggers.
 pub(crate) async fn add(
     global: &Global,
     mut client: AdminClient<Authorised>,
     request: AddSourceRequest,
+    estimate: Duration,
 ) -> Result<Source, Failure> {
     let definition = request.definition.as_ref();
     let name = definition.map_or_else(String::new, |it| it.name.clone());
@@ -216,6 +225,11 @@ pub(crate) async fn add(
                 );
                 let next = format!("{end} or wait longer with --timeout");
                 Failure::new(6, &source::OPEN_TRANSACTION, text).next(next)
+            }
+            None if is_late && !estimate.is_zero() => {
+                let problem = &source_ddl::SLOW_EVENT_TRIGGERS;
+                let text = format!("timed out and rolled back: {}", problem.title);
+                Failure::new(6, problem, text)
             }
             _ => status.into(),
         }

@@ -15,7 +15,7 @@ use pgcapture_actors::{
     postgres::{
         self, Connection, PgError, Replication,
         catalog::{self, OpenTransaction, mark_slot_sql},
-        ddl::{CREATE_EXTENSION, unrecorded},
+        ddl::{CREATE_EXTENSION, DdlRecorder, ddl_capture, unrecorded},
     },
 };
 use pgcapture_config::check::{Check, CheckSeverity};
@@ -32,7 +32,7 @@ use super::{
     DdlMode, Definition, SourceError, SourcePlan, Sources,
     objects::{self, CreatedObjects},
     setup,
-    setup_lock::{DDL_WAIT_MAX, lock_ddl_capture},
+    setup_lock::AddLock,
 };
 
 /// Delay before looking for blocking transactions. Unblocked slot creation takes only milliseconds.
@@ -80,7 +80,14 @@ impl Sources {
         }
         self.check_login(definition).await?;
         let config = definition.connection()?;
+        // Another command may be halfway through the setup or its cleanup.
+        let lock = Box::pin(AddLock::acquire(&self.setups, definition, &config)).await?;
+        if let Some(source) = self.find(&definition.name) {
+            drop(lock);
+            return self.plan_existing(definition, &source).await;
+        }
         let mut plan = self.plan_new(definition, &config).await?.plan;
+        drop(lock);
         self.check_wal_reader(definition, &config, &mut plan)
             .await?;
         Ok(plan)
@@ -97,7 +104,7 @@ impl Sources {
     /// been added despite the error.
     pub async fn add(
         &self,
-        mut definition: Definition,
+        definition: Definition,
         cancel: &CancellationToken,
     ) -> Result<Source, SourceError> {
         if let Some(source) = self.find(&definition.name) {
@@ -116,28 +123,19 @@ impl Sources {
         }
         self.check_login(&definition).await?;
         let config = definition.connection()?;
-        let mut ddl_lock = None;
-        if definition.ddl != DdlMode::Off {
-            let session = ddl_lock.insert(Connection::connect(&config, Replication::Off).await?);
-            lock_ddl_capture(session, DDL_WAIT_MAX).await?;
+        let locking = Box::pin(AddLock::acquire(&self.setups, &definition, &config));
+        let locking = cancel.run_until_cancelled(locking);
+        let locked = self.cancel_setups.run_until_cancelled(locking).await;
+        let lock = locked
+            .flatten()
+            .ok_or_else(|| objects::interrupted("the wait for another command"))??;
+        // The command that held the lock may have added the source.
+        if let Some(source) = self.find(&definition.name) {
+            drop(lock);
+            return self.add_existing(&definition, &source).await;
         }
-        let NewSource {
-            plan,
-            owns_publication,
-        } = self.plan_new(&definition, &config).await?;
-        setup::fail_on_errors(&plan)?;
-        let requested = &mut definition.record.source;
-        requested.tables.clone_from(&plan.patterns);
-        if let Some(password) = definition.inline.take() {
-            requested.password = Some(self.store_secret(&requested.name, &password)?);
-        }
-        self.run_setup(&definition, &config, &plan, ddl_lock, cancel)
-            .await?;
-        let record = definition.into_record(clock::now(), owns_publication);
-        let source = record.source.clone();
-        if let Err(error) = self.consensus.propose(Command::add(record)).await {
-            return Err(not_added(error, &source, &plan, &config).await);
-        }
+        let is_ddl_required = definition.ddl == DdlMode::Require;
+        let source = Box::pin(self.add_new(definition, &config, lock, cancel)).await?;
         tracing::info!(
             source = source.name,
             slot = source.slot,
@@ -145,8 +143,46 @@ impl Sources {
             "added a source"
         );
         self.commit_options(options).await?;
+        if is_ddl_required {
+            self.set_ddl_required(&source.name, true).await?;
+        }
         self.wait_for_first_status(&source.name).await;
         Ok(source)
+    }
+
+    /// Creates the objects of a new source and commits the source. Holds `lock` until that has succeeded or was undone.
+    async fn add_new(
+        &self,
+        mut definition: Definition,
+        config: &postgres::Config,
+        mut lock: AddLock,
+        cancel: &CancellationToken,
+    ) -> Result<Source, SourceError> {
+        let NewSource {
+            plan,
+            owns_publication,
+        } = self.plan_new(&definition, config).await?;
+        setup::fail_on_errors(&plan)?;
+        let requested = &mut definition.record.source;
+        requested.tables.clone_from(&plan.patterns);
+        if let Some(password) = definition.inline.take() {
+            requested.password = Some(self.store_secret(&requested.name, &password)?);
+        }
+        self.run_setup(&definition, config, &plan, &mut lock, cancel)
+            .await?;
+        let made = CreatedObjects::of_plan(&definition, &plan);
+        if let Err(error) = verify_required_ddl(&definition, config).await {
+            objects::drop_created(config, &made, &mut lock).await;
+            return Err(error);
+        }
+        let record = definition
+            .clone()
+            .into_record(clock::now(), owns_publication);
+        let source = record.source.clone();
+        match self.consensus.propose(Command::add(record)).await {
+            Ok(_) => Ok(source),
+            Err(error) => Err(not_added(error, &source, &made, config, &mut lock).await),
+        }
     }
 
     /// Returns the first definition that passes all checks, or the first definition if none passes.
@@ -366,7 +402,7 @@ impl Sources {
         definition: &Definition,
         config: &postgres::Config,
         plan: &SourcePlan,
-        ddl_lock: Option<Connection>,
+        lock: &mut AddLock,
         cancel: &CancellationToken,
     ) -> Result<(), SourceError> {
         let stop = self.cancel_setups.child_token();
@@ -377,7 +413,7 @@ impl Sources {
             std::future::pending::<Infallible>().await
         };
         let made = tokio::select! {
-            made = objects::create(definition, config, plan, ddl_lock, &stop) => made,
+            made = objects::create(definition, config, plan, lock, &stop) => made,
             never = self.poll_blockers(name, &definition.slot, config) => match never {},
             never = given_up => match never {},
         };
@@ -410,6 +446,27 @@ impl Sources {
     }
 }
 
+/// Fails if required DDL capture has disappeared during the setup, which may have waited for hours.
+async fn verify_required_ddl(
+    definition: &Definition,
+    config: &postgres::Config,
+) -> Result<(), SourceError> {
+    if definition.ddl != DdlMode::Require {
+        return Ok(());
+    }
+    let mut connection = Connection::connect(config, Replication::Off).await?;
+    let found = ddl_capture(&mut connection, &definition.publication).await?;
+    if found.captured_by() != DdlRecorder::Disabled {
+        return Ok(());
+    }
+    Err(SourceError::Checks {
+        error_code: &codes::source::DDL_MISSING,
+        text: "DDL capture was removed or disabled during the setup; the source was not added"
+            .to_owned(),
+        next: "run the command again".to_owned(),
+    })
+}
+
 /// Drops the objects created for a source whose proposal was rejected.
 ///
 /// If the outcome of the proposal is unknown, they are kept: an agent may already be reading the
@@ -417,19 +474,15 @@ impl Sources {
 async fn not_added(
     error: ProposeError,
     source: &Source,
-    plan: &SourcePlan,
+    made: &CreatedObjects<'_>,
     config: &postgres::Config,
+    lock: &mut AddLock,
 ) -> SourceError {
     match &error {
         ProposeError::Rejected(_)
         | ProposeError::TooLarge { .. }
         | ProposeError::StateFull { .. } => {
-            let made = CreatedObjects {
-                slot: plan.creates_slot.then_some(&source.slot),
-                publication: plan.creates_publication.then_some(&source.publication),
-                ddl_capture: plan.creates_ddl_capture.then_some(&source.publication),
-            };
-            objects::drop_created(config, &made).await;
+            objects::drop_created(config, made, lock).await;
             error.into()
         }
         ProposeError::Unavailable { .. } | ProposeError::Store { .. } => {

@@ -1,6 +1,6 @@
 //! Enables or disables DDL capture for a source.
 //!
-//! The setting exists only in the source's database, not in the cluster state.
+//! Only the source's database shows whether DDL is captured. The cluster state stores whether that is required.
 
 use std::sync::Arc;
 
@@ -16,7 +16,10 @@ use pgcapture_actors::{
         quote_ident,
     },
 };
-use pgcapture_engine::{cluster::Source, codes};
+use pgcapture_engine::{
+    cluster::{PROTOCOL_JOB_SPECS, Source},
+    codes,
+};
 
 use super::{
     SourceError, Sources,
@@ -44,6 +47,23 @@ impl Sources {
         })
     }
 
+    /// Records whether the source's agent must warn while DDL is not captured.
+    pub(super) async fn set_ddl_required(
+        &self,
+        name: &str,
+        is_required: bool,
+    ) -> Result<(), SourceError> {
+        if is_required {
+            self.wait_for_protocol(PROTOCOL_JOB_SPECS).await;
+        }
+        let change = self
+            .consensus
+            .state()
+            .borrow()
+            .set_ddl_required(name, is_required);
+        self.change_spec(change).await
+    }
+
     /// Installs or removes DDL capture and returns the SQL statements. With `dry_run`, does not run
     /// them.
     ///
@@ -64,6 +84,10 @@ impl Sources {
             lock_ddl_capture(&mut connection, DDL_WAIT_MAX).await?;
         }
         let now = ddl_capture(&mut connection, &source.publication).await?;
+        // Done first, because the command may find nothing to remove, or objects that others still use.
+        if !captured && !dry_run && now.captured_by() == DdlRecorder::Disabled {
+            self.set_ddl_required(name, false).await?;
+        }
         let mut transactions = match captured {
             true => vec![installing(now, &source.publication)],
             false => removing(now, &source)?,
@@ -97,6 +121,9 @@ impl Sources {
                 }
                 Err(error) => result = Err(refused(&error, name, captured, PARTLY_REMOVED)),
             }
+        }
+        if !captured {
+            self.set_ddl_required(name, false).await?;
         }
         mirror(&mut connection, &source.slot, &source.publication).await?;
         // Notify the replicas, whose own polling misses periods without DDL capture that are short or fall in a pause.

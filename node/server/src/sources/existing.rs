@@ -64,6 +64,9 @@ impl Sources {
         let source = self.get(&source.name)?;
         self.add_missing_tables(&source, definition).await?;
         self.check_required_ddl(definition, &source).await?;
+        if definition.ddl == DdlMode::Require {
+            self.set_ddl_required(&source.name, true).await?;
+        }
         Ok(source)
     }
 

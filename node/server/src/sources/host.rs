@@ -151,6 +151,7 @@ impl AgentHost for SourceHost {
         let mut followers = state.followers.values();
         Some(CaptureSpec {
             has_replicas: followers.any(|it| it.source == self.name),
+            is_ddl_required: state.is_ddl_required(&self.name),
             selection: TableSpec::new(&source.tables, &source.exclude),
             owns_publication: source.owns_publication,
             stream: source.stream.clone(),

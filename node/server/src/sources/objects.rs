@@ -6,23 +6,27 @@ use pgcapture_actors::postgres::{
     Config, Connection, PgError, Replication,
     catalog::{self, drop_slot, pglogical::drop_set},
     ddl::{REMOVE, change_ddl_capture, ddl_capture},
+    ddl_preflight::lock_holder,
     lock_waits::execute_yielding,
 };
-use pgcapture_engine::codes::gateway;
+use pgcapture_engine::codes::{gateway, node};
 use tokio_util::sync::CancellationToken;
 
-use super::{Definition, SourceError, SourcePlan, setup_lock::lock_ddl_capture};
+use super::{
+    DdlMode, Definition, SourceError, SourcePlan,
+    setup_lock::{AddLock, lock_ddl_capture},
+};
 
 /// How long a removal waits for another command that changes DDL capture.
-const DDL_LOCK_WAIT_MAX: Duration = Duration::from_secs(2);
+const DDL_LOCK_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Runs the plan. If a statement fails or `stop` interrupts it, drops the objects that earlier
-/// statements created. `ddl_lock` is the session of [`lock_ddl_capture`]. It ends before the slot is created, which can take hours.
+/// statements created. Releases the lock of DDL capture before it creates the slot, which can take hours.
 pub(super) async fn create(
     definition: &Definition,
     config: &Config,
     plan: &SourcePlan,
-    mut ddl_lock: Option<Connection>,
+    lock: &mut AddLock,
     stop: &CancellationToken,
 ) -> Result<(), SourceError> {
     let mut connection = Connection::connect(config, Replication::Off).await?;
@@ -31,8 +35,7 @@ pub(super) async fn create(
     connection.enable_disconnect_check().await?;
     let mut made = CreatedObjects {
         slot: None,
-        publication: plan.creates_publication.then_some(&definition.publication),
-        ddl_capture: plan.creates_ddl_capture.then_some(&definition.publication),
+        ..CreatedObjects::of_plan(definition, plan)
     };
     for (number, statement) in (1..).zip(&plan.sql) {
         tracing::info!(
@@ -44,7 +47,7 @@ pub(super) async fn create(
             if !plan.creates_slot || number < plan.sql.len() {
                 return execute_yielding(&mut connection, statement).await;
             }
-            ddl_lock = None;
+            lock.release_ddl_capture().await?;
             let (slot, plugin) = (&definition.slot, definition.plugin.unwrap_or_default());
             catalog::create_plugin_slot(config, &mut connection, slot, plugin)
                 .await
@@ -65,20 +68,21 @@ pub(super) async fn create(
             None => {
                 made.slot = plan.creates_slot.then_some(&definition.slot);
                 end_session(config, connection.backend_pid()).await;
-                SourceError::Postgres {
-                    error_code: &gateway::DRAINING,
-                    text: format!(
-                        "the node is stopping, and this statement had not finished: {}",
-                        first_line(statement)
-                    ),
-                }
+                interrupted(first_line(statement))
             }
         };
-        drop(ddl_lock);
-        drop_created(config, &made).await;
+        drop_created(config, &made, lock).await;
         return Err(error);
     }
     Ok(())
+}
+
+/// The error of a cancelled setup. A client sees it only if the node is stopping, because otherwise it has disconnected.
+pub(super) fn interrupted(step: &str) -> SourceError {
+    SourceError::Postgres {
+        error_code: &gateway::DRAINING,
+        text: format!("the node is stopping, and this step had not finished: {step}"),
+    }
 }
 
 pub(super) const DUPLICATE_OBJECT: &str = "42710";
@@ -126,6 +130,20 @@ pub(super) struct CreatedObjects<'a> {
     pub(super) ddl_capture: Option<&'a String>,
 }
 
+impl<'a> CreatedObjects<'a> {
+    /// Returns the objects to drop if a source is not added after its whole plan has run.
+    pub(super) fn of_plan(definition: &'a Definition, plan: &SourcePlan) -> Self {
+        // The new publication may be the last user of DDL capture that a concurrent, failed setup has installed.
+        let uses_ddl_capture =
+            plan.creates_ddl_capture || plan.creates_publication && definition.ddl != DdlMode::Off;
+        Self {
+            slot: plan.creates_slot.then_some(&definition.slot),
+            publication: plan.creates_publication.then_some(&definition.publication),
+            ddl_capture: uses_ddl_capture.then_some(&definition.publication),
+        }
+    }
+}
+
 /// Returns the first line, which identifies a multi-line statement.
 pub(super) fn first_line(statement: &str) -> &str {
     statement.lines().next().unwrap_or_default()
@@ -136,7 +154,7 @@ pub(super) fn first_line(statement: &str) -> &str {
 pub(super) async fn drop_objects(
     config: &Config,
     made: &CreatedObjects<'_>,
-) -> Result<(), PgError> {
+) -> Result<(), SourceError> {
     let mut connection = Connection::connect(config, Replication::Off).await?;
     if let Some(slot) = made.slot {
         // This node's agent has stopped. Do not terminate another client that holds the slot.
@@ -153,12 +171,8 @@ pub(super) async fn drop_objects(
             dropped => dropped?,
         }
     }
-    if let Some(publication) = made.ddl_capture
-        && let Err(error) = remove_unused_ddl_capture(&mut connection, publication).await
-    {
-        // Leftover DDL capture is harmless and must not block removing the source.
-        tracing::warn!(%error, "cannot remove DDL capture, so DDL may still be recorded; an administrator can \
-             remove it");
+    if let Some(publication) = made.ddl_capture {
+        remove_unused_ddl_capture(&mut connection, publication).await?;
     }
     Ok(())
 }
@@ -167,21 +181,39 @@ async fn remove_unused_ddl_capture(
     connection: &mut Connection,
     publication: &str,
 ) -> Result<(), SourceError> {
-    lock_ddl_capture(connection, DDL_LOCK_WAIT_MAX).await?;
-    if ddl_capture(connection, publication)
+    // Checked before the lock too, so that another command cannot fail a removal that has nothing to remove.
+    if !ddl_capture(connection, publication)
         .await?
         .is_removed_with_source()
     {
-        for script in &*REMOVE {
-            change_ddl_capture(connection, script).await?;
-        }
+        return Ok(());
+    }
+    lock_ddl_capture(connection, DDL_LOCK_WAIT_MAX).await?;
+    if !ddl_capture(connection, publication)
+        .await?
+        .is_removed_with_source()
+    {
+        return Ok(());
+    }
+    if let Some(holder) = lock_holder(connection).await? {
+        return Err(SourceError::Postgres {
+            error_code: &node::CONFLICT,
+            text: holder,
+        });
+    }
+    for script in &*REMOVE {
+        change_ddl_capture(connection, script).await?;
     }
     Ok(())
 }
 
 /// Like [`drop_objects`], for cleanup after another error. A failure is only logged.
-pub(super) async fn drop_created(config: &Config, made: &CreatedObjects<'_>) {
+pub(super) async fn drop_created(config: &Config, made: &CreatedObjects<'_>, lock: &mut AddLock) {
+    if let Err(error) = lock.release_ddl_capture().await {
+        tracing::warn!(%error, "cannot release the lock of DDL capture after a failed setup");
+    }
     if let Err(error) = drop_objects(config, made).await {
-        tracing::warn!(%error, "cannot drop the objects that a failed setup created");
+        tracing::warn!(%error, "cannot drop all objects that a failed setup created; to remove them, add the \
+             source again and then remove it");
     }
 }

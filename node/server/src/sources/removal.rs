@@ -18,7 +18,7 @@ use pgcapture_actors::{
 };
 use pgcapture_engine::{
     cluster::{Command, Source},
-    codes::source as codes,
+    codes::{source as codes, source_ddl::NOT_REMOVED},
     log::backend::LogBackend,
     slot::mark::SlotMark,
     tables::spares::spare_names,
@@ -32,6 +32,9 @@ use super::{
 
 /// Time limit for each step of removing a source's objects from its database.
 const DROP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time limit for removing DDL capture, which may first wait for another command and for open transactions.
+const DDL_DROP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Timeout for marking the slot as released. It is short because the mark is best effort.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -80,12 +83,12 @@ impl Sources {
         Ok(actions)
     }
 
-    /// Stops the agent and drops the slot and the publication. The source stays in the cluster
-    /// state, paused.
+    /// Stops the agent and drops the slot, the publication and unused DDL capture. The source stays in the
+    /// cluster state, paused.
     ///
     /// # Errors
     ///
-    /// Fails if they cannot be dropped within ten seconds. The error lists what remains and how to
+    /// Fails if they cannot be dropped in time. The error lists what remains and how to
     /// proceed. The source is restored to its previous state, unless its slot was dropped.
     pub async fn detach(&self, name: &str, keep_slot: bool) -> Result<Source, SourceError> {
         let before = self.get(name)?;
@@ -213,24 +216,27 @@ async fn drop_remaining_objects(config: &Config, source: &Source) -> Result<(), 
         ddl_capture: Some(&source.publication),
         ..CreatedObjects::default()
     };
-    if let Err(error) = in_time(objects::drop_objects(config, &ddl_capture)).await {
-        tracing::warn!(source = source.name, %error, "cannot remove DDL capture; an administrator can remove it");
-    }
-    Ok(())
+    let dropping = Box::pin(objects::drop_objects(config, &ddl_capture));
+    let cause = match timeout(DDL_DROP_TIMEOUT, dropping).await {
+        Ok(Ok(())) => return Ok(()),
+        Ok(Err(error)) => with_causes(&error),
+        Err(_elapsed) => format!(
+            "removing DDL capture took more than {} s, which slow event triggers can cause",
+            DDL_DROP_TIMEOUT.as_secs()
+        ),
+    };
+    Err(ddl_capture_remains(&cause, source))
 }
 
-async fn in_time<E: Into<SourceError>>(
-    step: impl Future<Output = Result<(), E>>,
-) -> Result<(), SourceError> {
+async fn in_time(step: impl Future<Output = Result<(), SourceError>>) -> Result<(), SourceError> {
     let result = timeout(DROP_TIMEOUT, Box::pin(step)).await;
-    let result = result.map_err(|_| SourceError::Postgres {
+    result.map_err(|_| SourceError::Postgres {
         error_code: &codes::UNREACHABLE,
         text: format!(
             "the database did not respond within {} s, or an open transaction has locked the publication",
             DROP_TIMEOUT.as_secs()
         ),
-    })?;
-    result.map_err(Into::into)
+    })?
 }
 
 /// Checks that the publication can be dropped, by dropping it in a transaction that is rolled back. A removal that
@@ -270,6 +276,22 @@ fn publication_remains(error: &SourceError, source: &Source) -> SourceError {
             source.publication
         ),
         next: "remove the cause and run the command again".to_owned(),
+    }
+}
+
+fn ddl_capture_remains(cause: &str, source: &Source) -> SourceError {
+    let Source { name, slot, .. } = source;
+    SourceError::Checks {
+        error_code: &NOT_REMOVED,
+        text: format!(
+            "{cause}; slot {slot} was dropped, but pgcapture's event triggers and the schema pgcapture may still \
+             exist, and the source stays paused"
+        ),
+        next: format!(
+            "run the command again when the cause has ended. If the cause is permanent, first let an administrator \
+             run the SQL printed by `pgcapture source ddl remove {name} --print`. To leave these objects in the \
+             database, run `pgcapture source rm {name} --keep-slot --yes`"
+        ),
     }
 }
 

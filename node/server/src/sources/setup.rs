@@ -6,6 +6,8 @@
 //! has to decode WAL from before its publication existed. Every statement is part of the plan, so
 //! that it can be shown before it runs.
 
+use std::time::Duration;
+
 use pgcapture_actors::{
     causes::with_causes,
     log::pulsar::{PulsarError, TopicInfo},
@@ -16,9 +18,10 @@ use pgcapture_actors::{
             plan_source, preflight, server_info, standbys, try_replication,
         },
         ddl::{
-            DdlCapture, DdlRecorder, ddl_capture, dry_run_ddl_capture, exposed_publication,
-            install_with_source, publish_ddl, roles_losing_backups, set_patterns_sql,
+            DdlCapture, DdlRecorder, ddl_capture, exposed_publication, install_with_source,
+            publish_ddl, roles_losing_backups, set_patterns_sql,
         },
+        ddl_preflight::{Installation, try_installation},
     },
 };
 use pgcapture_config::check::{Check, CheckSeverity};
@@ -61,6 +64,8 @@ pub struct SourcePlan {
     pub publishes_all: bool,
     /// Whether event triggers may add new tables to the publication that the plan creates.
     pub publishes_new_tables: bool,
+    /// How long the statements take if the database has slow event triggers, and zero otherwise.
+    pub estimate: Duration,
 }
 
 impl SourcePlan {
@@ -155,7 +160,7 @@ impl SourcePlan {
                 "publication \"{name}\" does not include pgcapture.ddl_logs"
             ))
         } else {
-            dry_run_ddl_capture(connection).await?
+            self.check_installation(connection).await?
         };
         if let Some(rejection) = rejection {
             self.report_missing_ddl(definition, now, &rejection);
@@ -184,6 +189,36 @@ impl SourcePlan {
         }
         self.passed("DDL is captured; show it with `--ddl` in `pgcapture tail`");
         Ok(())
+    }
+
+    /// Dry-runs the installation of DDL capture. Returns the server's error message if the server rejects it.
+    async fn check_installation(
+        &mut self,
+        connection: &mut Connection,
+    ) -> Result<Option<String>, PgError> {
+        match try_installation(connection).await? {
+            Installation::Possible => {}
+            Installation::Slow { triggers, estimate } => {
+                let text = format!(
+                    "installing DDL capture takes about {} s, because these event triggers run for each of its \
+                     statements: {}",
+                    estimate.as_secs(),
+                    listed(&triggers)
+                );
+                self.warn(&codes::source_ddl::SLOW_EVENT_TRIGGERS, text);
+                self.estimate = estimate;
+            }
+            // An error even with `--ddl auto`, because a temporary lock must not decide whether DDL is captured.
+            Installation::Blocked => {
+                let text = "cannot install DDL capture now, because another transaction holds a lock that it needs";
+                let next =
+                    "run the command again when long transactions have ended, such as pg_dump";
+                let check = Check::with_code(CheckSeverity::Error, &codes::node::CONFLICT, text);
+                self.checks.push(check.next(next));
+            }
+            Installation::Rejected(message) => return Ok(Some(message)),
+        }
+        Ok(None)
     }
 
     /// Tells the event triggers which new tables to publish. The agent does this too, but a table may be created

@@ -4,9 +4,16 @@ use std::time::Duration;
 
 use pgcapture_actors::postgres::{Config, Connection, PgError, Replication};
 use pgcapture_engine::codes;
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::OwnedMutexGuard,
+    time::{sleep, timeout},
+};
 
-use super::error::SourceError;
+use super::{
+    definition::{DdlMode, Definition},
+    error::SourceError,
+};
+use crate::jobs::NamedLocks;
 
 /// How long a node waits for the lock. The holder's setup waits for every open transaction.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -17,6 +24,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Tries the lock without waiting. A waiting statement would hold a snapshot and thereby hold back vacuum.
 const TRY_LOCK: &str = "SELECT pg_try_advisory_lock(hashtext('pgcapture setup'), hashtext($1))";
 
+const UNLOCK: &str = "SELECT pg_advisory_unlock(hashtext('pgcapture setup'), hashtext($1))";
+
 const HOLDER: &str = "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 2 \
      AND classid = hashtext('pgcapture setup')::oid AND objid = hashtext($1)::oid \
      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
@@ -24,7 +33,7 @@ const HOLDER: &str = "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND g
 /// The key of [`lock_ddl_capture`]. No slot can have this name.
 const DDL_CAPTURE: &str = "DDL capture";
 
-/// How long a command waits for [`lock_ddl_capture`]. It is below the default timeout of commands.
+/// How long a command waits for [`lock_ddl_capture`] or an [`AddLock`]. It is below the default timeout of commands.
 pub(super) const DDL_WAIT_MAX: Duration = Duration::from_secs(20);
 
 async fn wait_for(connection: &mut Connection, key: &str) -> Result<(), PgError> {
@@ -34,21 +43,87 @@ async fn wait_for(connection: &mut Connection, key: &str) -> Result<(), PgError>
     Ok(())
 }
 
+/// Treats the error of a role that may not use advisory locks as success.
+fn if_permitted(result: Result<(), PgError>) -> Result<(), PgError> {
+    match result {
+        Err(error) if error.is_insufficient_privilege() => Ok(()),
+        result => result,
+    }
+}
+
+fn busy() -> SourceError {
+    SourceError::Checks {
+        error_code: &codes::node::CONFLICT,
+        text: "another command is adding or removing a source or DDL capture in this database".to_owned(),
+        next: "run the command again when that one has ended; it may be waiting for a locked table or an open \
+               transaction"
+            .to_owned(),
+    }
+}
+
+/// The locks of one `source add`. They are released when this value is dropped.
+///
+/// They are held from the planning until the source is added or its objects are dropped again. Otherwise a repeated
+/// command could adopt objects that the cleanup of an interrupted command then drops.
+#[derive(Debug)]
+pub(super) struct AddLock {
+    /// Holds the advisory locks of the slot, the publication and, at first, DDL capture.
+    session: Connection,
+    has_ddl_lock: bool,
+    /// Keeps this node's commands apart even if the role may not use advisory locks.
+    _name: OwnedMutexGuard<()>,
+}
+
+impl AddLock {
+    /// Waits up to [`DDL_WAIT_MAX`] for the locks. `names` are this node's locks, by source name.
+    pub(super) async fn acquire(
+        names: &NamedLocks,
+        definition: &Definition,
+        config: &Config,
+    ) -> Result<Self, SourceError> {
+        let mut session = Connection::connect(config, Replication::Off).await?;
+        // The locks must not outlast a node that has become unreachable.
+        session.enable_disconnect_check().await?;
+        let has_ddl_lock = definition.ddl != DdlMode::Off;
+        let locking = async {
+            for key in [
+                format!("slot {}", definition.slot),
+                format!("publication {}", definition.publication),
+            ] {
+                if_permitted(wait_for(&mut session, &key).await)?;
+            }
+            let name = names.lock(&definition.name).await;
+            // Taken last, because the cleanup of the command that holds the other locks needs it.
+            if has_ddl_lock {
+                if_permitted(wait_for(&mut session, DDL_CAPTURE).await)?;
+            }
+            Ok::<_, PgError>(name)
+        };
+        let name = timeout(DDL_WAIT_MAX, locking).await;
+        Ok(Self {
+            _name: name.map_err(|_elapsed| busy())??,
+            session,
+            has_ddl_lock,
+        })
+    }
+
+    /// Lets other commands change DDL capture, which all sources of the database share.
+    pub(super) async fn release_ddl_capture(&mut self) -> Result<(), PgError> {
+        if !std::mem::take(&mut self.has_ddl_lock) {
+            return Ok(());
+        }
+        if_permitted(self.session.execute(UNLOCK, &[&DDL_CAPTURE]).await)
+    }
+}
+
 /// Waits until no other command is installing, publishing or removing the database's DDL capture, which all its sources
 /// share. The session holds the lock until it ends. A role that may not use advisory locks continues without it.
 pub(super) async fn lock_ddl_capture(
     connection: &mut Connection,
     limit: Duration,
 ) -> Result<(), SourceError> {
-    match timeout(limit, wait_for(connection, DDL_CAPTURE)).await {
-        Ok(Err(error)) if error.is_insufficient_privilege() => Ok(()),
-        Ok(result) => Ok(result?),
-        Err(_elapsed) => Err(SourceError::Checks {
-            error_code: &codes::node::CONFLICT,
-            text: "another command is adding or removing a source or DDL capture in this database".to_owned(),
-            next: "run the command again when that one has ended; it may be waiting for a locked table".to_owned(),
-        }),
-    }
+    let locked = timeout(limit, wait_for(connection, DDL_CAPTURE)).await;
+    Ok(if_permitted(locked.map_err(|_elapsed| busy())?)?)
 }
 
 /// Waits until no other node is setting up `slot`. Returns the session that holds the lock.

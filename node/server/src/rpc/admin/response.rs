@@ -154,6 +154,7 @@ pub(in crate::rpc) fn plan(requested: &Definition, plan: sources::SourcePlan) ->
         sql: plan.sql,
         tables: plan.tables,
         ddl: requested.ddl().as_str().to_owned(),
+        estimated_micros: micros(plan.estimate),
         definition: Some(SourceDefinition {
             tables: plan.patterns,
             plugin: requested.plugin().to_owned(),

@@ -1,0 +1,24 @@
+//! Error codes `PGC-S…`: installing and removing DDL capture.
+
+use super::ErrorCode;
+
+pub const ALL: &[&ErrorCode] = &[&SLOW_EVENT_TRIGGERS, &NOT_REMOVED];
+
+pub const SLOW_EVENT_TRIGGERS: ErrorCode = ErrorCode {
+    code: "PGC-S45",
+    title: "the database's event triggers slow down the installation of DDL capture",
+    text: "The installation runs several hundred DDL statements, and the database's own event triggers run \
+           for each of them. source add extends its timeout by twice the estimated duration, and by 10 \
+           minutes at most. Other commands do not extend their timeout.",
+    next: "If the command times out, run it again with a longer --timeout. If you do not need DDL capture, \
+           use --ddl off.",
+};
+
+pub const NOT_REMOVED: ErrorCode = ErrorCode {
+    code: "PGC-S46",
+    title: "DDL capture was not removed with its source",
+    text: "The source's slot was dropped, but its event triggers or the objects in schema pgcapture remain. \
+           A running pg_dump is the usual cause, because it locks pgcapture's tables. The source stays \
+           paused, so that the removal can be repeated.",
+    next: "Remove the cause and run the command again. To leave the objects in the database, add --keep-slot.",
+};
