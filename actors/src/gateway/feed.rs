@@ -20,7 +20,7 @@ use bytes::Bytes;
 use pgcapture_engine::{
     checkpoint::Checkpoint,
     delivery::{
-        capture_frame::{begin_commit_time, end_commit_time},
+        capture_frame::{begin_commit_time, end_commit_time, is_standalone_message},
         capture_options::StartAt,
         filter::Filter,
         ledger::{BatchBody, Capacity, Cursor, Part, Slot, before},
@@ -194,11 +194,14 @@ impl Feed {
     }
 
     /// Returns the commit time of the entry's transaction. It comes from the Begin entry or, if
-    /// reading started after that, from the Commit entry or the batch.
+    /// reading started after that, from the Commit entry or the batch. It is zero for a message outside any transaction.
     fn commit_time(&mut self, entry: &Entry<'_>) -> PgTime {
         if let Some(time) = begin_commit_time(entry) {
             self.transaction = (entry.checkpoint.lsn, time);
         } else if self.transaction.0 != entry.checkpoint.lsn {
+            if is_standalone_message(entry) {
+                return PgTime(0);
+            }
             self.transaction = (entry.checkpoint.lsn, self.look_ahead(entry.checkpoint.lsn));
         }
         self.transaction.1

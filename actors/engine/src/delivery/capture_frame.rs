@@ -343,6 +343,16 @@ pub fn end_commit_time(entry: &Entry<'_>) -> Option<PgTime> {
     Some(PgTime(commit.commit_time.cast_signed()))
 }
 
+/// Returns whether `entry` is a logical message outside any transaction.
+#[must_use]
+pub fn is_standalone_message(entry: &Entry<'_>) -> bool {
+    use pgcapture_proto::pgcapture::LogicalMessage;
+    use prost::Message as _;
+
+    let is_standalone = |bytes| LogicalMessage::decode(bytes).is_ok_and(|it| !it.transactional);
+    entry.kind == EntryKind::Logical && entry.inner().is_ok_and(is_standalone)
+}
+
 #[cfg(test)]
 mod tests {
     use pgcapture_proto::pgcapture::{

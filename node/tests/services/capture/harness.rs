@@ -31,8 +31,8 @@ use pgcapture_engine::{
 use pgcapture_harness::{Capture, until};
 use pgcapture_node::rpc::capture::{CaptureService, configure};
 use pgcapture_proto::pgcapture::{
-    Begin, CaptureAck, CaptureMessage, Change, Commit, Credit, Message, Truncate, capture_request,
-    message,
+    Begin, CaptureAck, CaptureMessage, Change, Commit, Credit, LogicalMessage, Message, Truncate,
+    capture_request, message,
 };
 use prost::Message as _;
 use prost_types::Value;
@@ -275,6 +275,16 @@ impl Node {
             }
         }
         let batch = builder.finish(Lsn(lsn + 1), time);
+        self.writer.append(batch).await.unwrap();
+        self.writer.flush().await.unwrap();
+    }
+
+    /// Publishes a logical message outside any transaction, in a batch with the commit time of an earlier one.
+    pub(crate) async fn publish_standalone_message(&mut self, lsn: u64) {
+        let r#type = Some(message::Type::Logical(LogicalMessage::default()));
+        let (mut builder, payload) = (BatchBuilder::default(), Message { r#type }.encode_to_vec());
+        builder.push(Checkpoint::new(Lsn(lsn), 1), EntryKind::Logical, &payload);
+        let batch = builder.finish(Lsn(lsn + 1), PgTime(1));
         self.writer.append(batch).await.unwrap();
         self.writer.flush().await.unwrap();
     }

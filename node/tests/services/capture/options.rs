@@ -42,6 +42,9 @@ fn boundaries_and_other_message_types_are_opt_in() {
         assert!(all[2].logical.is_some());
         assert!(all[3].gap.is_some());
         node.status_when("shop", |status| status.unacked == 0).await;
+        node.publish_standalone_message(9).await;
+        let message = consumer.next().await;
+        assert_eq!((position(&message), message.commit_time), ((9, 1), 0));
     });
 }
 
