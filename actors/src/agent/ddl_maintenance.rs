@@ -11,6 +11,7 @@ use crate::postgres::{
         DdlCapture, DdlRecorder, are_triggers_altered, ddl_capture, empty_spares,
         maintain_ddl_capture, set_patterns_sql, trigger_setting_resets, update_ddl_capture,
     },
+    ddl_preflight::{Installation, sample_installation},
 };
 
 /// SQLSTATEs that are worth a retry: lock timeout, deadlock, and a concurrent update by another
@@ -105,7 +106,24 @@ async fn update(
 ) -> Result<(), PgError> {
     let source = parts.spec.source.as_str();
     let mut warning = None;
-    if ddl.is_outdated {
+    if ddl.is_outdated
+        && let Installation::Slow { triggers, estimate } = sample_installation(connection).await?
+    {
+        // The update would block the application's DDL until the comparison times out, and then start again.
+        let seconds = estimate.as_secs();
+        warning = Some(Diagnostic {
+            code: DDL_OUTDATED.code,
+            text: format!(
+                "{}: the update would block DDL for about {seconds} s, because of the event triggers {}",
+                DDL_OUTDATED.title,
+                triggers.join(", ")
+            ),
+            next: format!(
+                "when no migration is running, run `pgcapture source ddl install {source} --timeout {}s`",
+                seconds * 2 + 30
+            ),
+        });
+    } else if ddl.is_outdated {
         match update_ddl_capture(connection).await {
             Ok(()) => {
                 info!(source, "updated the event triggers that record DDL");

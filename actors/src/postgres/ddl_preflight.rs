@@ -66,6 +66,18 @@ impl From<PgError> for Installation {
 
 /// Dry-runs the installation. A dry run is needed because managed services differ in who may create event triggers.
 pub async fn try_installation(connection: &mut Connection) -> Result<Installation, PgError> {
+    let sampled = sample_installation(connection).await?;
+    if sampled != Installation::Possible {
+        return Ok(sampled);
+    }
+    // Compiling the functions tests no privilege, and takes about a quarter of the time.
+    let sql = format!("SET LOCAL check_function_bodies = off; {}", *INSTALL);
+    let result = roll_back_after(connection, &sql).await?;
+    Ok(result.map_or_else(Installation::from, |_rows| Installation::Possible))
+}
+
+/// Dry-runs a few statements of the installation, if the database has event triggers of its own.
+pub async fn sample_installation(connection: &mut Connection) -> Result<Installation, PgError> {
     let sql = format!(
         "SELECT evtname::text {ENABLED} AND evtevent IN ('ddl_command_start', 'ddl_command_end') ORDER BY 1"
     );
@@ -83,10 +95,7 @@ pub async fn try_installation(connection: &mut Connection) -> Result<Installatio
             return Ok(Installation::Slow { triggers, estimate });
         }
     }
-    // Compiling the functions tests no privilege, and takes about a quarter of the time.
-    let sql = format!("SET LOCAL check_function_bodies = off; {}", *INSTALL);
-    let result = roll_back_after(connection, &sql).await?;
-    Ok(result.map_or_else(Installation::from, |_rows| Installation::Possible))
+    Ok(Installation::Possible)
 }
 
 fn shortest_run(rows: &[Row]) -> Result<Duration, PgError> {

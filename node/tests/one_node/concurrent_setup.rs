@@ -224,3 +224,26 @@ async fn slow_event_triggers_are_reported_and_fire_rarely_in_checks_and_removals
     assert_eq!(server.value(HAS_DDL_OBJECTS).await?, "f");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_event_triggers_leave_the_update_of_ddl_capture_to_the_user() -> Result<()> {
+    let Harness { server, node, .. } = &with_tables(TABLES).await?;
+    node.run("source add shop --url $URL").await?;
+    let outdate = "CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.03); END'; \
+         CREATE EVENT TRIGGER audit ON ddl_command_end EXECUTE FUNCTION audit(); \
+         UPDATE pg_proc SET prosrc = regexp_replace(prosrc, 'capture, version [0-9]+', 'capture, version 2') \
+         WHERE proname = 'record_ddl'";
+    server.sql(outdate).await?;
+    let is_reported = |text: &str| text.ends_with("because of the event triggers audit");
+    node.until_source("shop", "the warning", |status| {
+        status
+            .warnings
+            .iter()
+            .any(|it| it.code == "PGC-S90" && is_reported(&it.text))
+    })
+    .await?;
+    server.sql("DROP EVENT TRIGGER audit").await?;
+    node.until_source("shop", "the update", |status| status.warnings.is_empty())
+        .await
+        .map(drop)
+}
