@@ -77,6 +77,7 @@ impl SlotReader {
     /// read again after the restart.
     async fn run(mut self) -> Result<(), AgentError> {
         self.set_reader_status(false, self.slot_reason());
+        self.skip_guard();
         loop {
             let ended = match self.mode.mode() {
                 _ if self.should_read_wal() => Box::pin(self.read_wal()).await,

@@ -9,7 +9,10 @@ use std::{collections::BTreeSet, time::Duration};
 
 use pgcapture_engine::{
     codes::source::STALE_CACHE,
-    decode::partition_watch::{Change, Entries, Entry, compare},
+    decode::{
+        partition_watch::{Change, Entries, Entry, MovedTable, compare},
+        wal::Format,
+    },
     dump::TableName,
     lsn::Lsn,
     slot::reader_choice::ReaderMode,
@@ -24,7 +27,9 @@ use super::{
     spec::AgentSpec,
     status::{AgentState, AgentStatus, raise_warning},
 };
-use crate::postgres::{Connection, PgError, catalog, read_guard::has_planned_code};
+use crate::postgres::{
+    Connection, PgError, catalog, ddl::DdlRecorder, read_guard::has_planned_code,
+};
 
 /// Partitions that could not be examined within this time count as affected.
 const PROBES_TIMEOUT: Duration = Duration::from_secs(3);
@@ -43,27 +48,42 @@ pub(super) struct PartitionWatch {
 #[derive(Debug)]
 struct Poll {
     entries: Entries,
+    /// The moved tables whose writers still need a restart. Each table is listed once.
+    moved: Vec<MovedTable>,
     /// The WAL reader's handover count at this poll. `None` unless the WAL reader was in use and keeping up.
     wal_reader: Option<u64>,
 }
 
 impl PartitionWatch {
     /// Compares the catalog with the state at the previous call. This is cancellation-safe: after a
-    /// cancellation, the next call finds the same changes.
+    /// cancellation, the next call finds the same changes. Returns `false` if another call must follow soon.
     pub(super) async fn poll(
         &self,
         connection: &mut Connection,
         spec: &AgentSpec,
         status: &watch::Sender<AgentStatus>,
-        has_ddl: bool,
-    ) -> Result<(), PgError> {
+        recorder: DdlRecorder,
+    ) -> Result<bool, PgError> {
+        let has_ddl = recorder != DdlRecorder::Disabled;
         let mut last = self.last.lock().await;
         let (entries, end) =
             catalog::cached_entries(connection, &spec.slot, &spec.publication).await?;
         let mut changes = compare(last.as_ref().map(|it| &it.entries), &entries);
-        if changes.needs_restart {
+        let earlier = last.iter().flat_map(|it| it.moved.iter().cloned());
+        let (mut settled, mut moved): (Vec<_>, Vec<_>) = earlier.partition(MovedTable::is_settled);
+        if changes.needs_restart || !settled.is_empty() {
             self.stale_before.send_replace(end);
         }
+        moved.retain(|old| changes.moved.iter().all(|new| new.oid != old.oid));
+        moved.append(&mut changes.moved);
+        for table in &mut moved {
+            table.observe_writers(catalog::open_writers(connection, table.oid).await?);
+        }
+        // The event triggers invalidate the cache at the move. Only the minor versions that the WAL reader supports
+        // pass that on to open transactions.
+        let is_cured =
+            recorder == DdlRecorder::Triggers && Format::of(connection.server_version()).is_some();
+        settled.retain(|table| table.had_writers && !is_cured);
         let wal_reader = wal_reader(&status.borrow());
         if wal_reader.is_some() && last.as_ref().is_some_and(|it| it.wal_reader == wal_reader) {
             changes.objects.clear();
@@ -79,22 +99,34 @@ impl PartitionWatch {
                 affected.push(describe(*change, entry));
             }
         }
+        let late = |it: &MovedTable| {
+            format!(
+                "{} was altered while a transaction that wrote to it was open",
+                it.name
+            )
+        };
+        affected.extend(settled.iter().map(late));
         if !affected.is_empty() {
-            let more = affected.len().saturating_sub(NAMED_MAX);
-            affected.truncate(NAMED_MAX);
-            affected.extend((more > 0).then(|| format!("{more} more changes")));
-            let text = format!(
-                "rows written shortly before {end} may be missing or have the wrong table name: {}",
-                affected.join("; ")
-            );
-            raise_warning(&spec.source, status, &STALE_CACHE, text);
+            raise_warning(&spec.source, status, &STALE_CACHE, warning(end, affected));
         }
+        let is_done = moved.is_empty();
         *last = Some(Poll {
             entries,
+            moved,
             wal_reader,
         });
-        Ok(())
+        Ok(is_done)
     }
+}
+
+fn warning(end: Lsn, mut affected: Vec<String>) -> String {
+    let more = affected.len().saturating_sub(NAMED_MAX);
+    affected.truncate(NAMED_MAX);
+    affected.extend((more > 0).then(|| format!("{more} more changes")));
+    format!(
+        "rows written shortly before {end} may be missing or have the wrong table name: {}",
+        affected.join("; ")
+    )
 }
 
 /// Returns the names of those new partitions that were attached and have rows, or that cannot be examined.

@@ -157,9 +157,10 @@ impl TablePoller {
         let is_maintained = is_ddl_maintained && is_identified;
         if outcome.add.is_empty() {
             let is_mirrored = self.mirror(&mut connection).await?;
-            self.report(&mut connection, wanted, ddl, &coverage, &outcome)
+            let is_settled = self
+                .report(&mut connection, wanted, ddl, &coverage, &outcome)
                 .await?;
-            return Ok(is_mirrored && is_maintained);
+            return Ok(is_mirrored && is_maintained && is_settled);
         }
         let add = std::mem::take(&mut outcome.add);
         for tables in add.chunks(ADDED_MAX) {
@@ -170,9 +171,10 @@ impl TablePoller {
         let Some((coverage, outcome)) = self.find(&mut connection, wanted, ddl).await? else {
             return Ok(true);
         };
-        self.report(&mut connection, wanted, ddl, &coverage, &outcome)
+        let is_settled = self
+            .report(&mut connection, wanted, ddl, &coverage, &outcome)
             .await?;
-        Ok(outcome.add.is_empty() && is_mirrored && is_maintained)
+        Ok(outcome.add.is_empty() && is_mirrored && is_maintained && is_settled)
     }
 
     /// For a pglogical slot, makes the replication set match the publication and warns about tables
@@ -346,6 +348,7 @@ impl TablePoller {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Updates the status and the warnings. Returns `false` if the partition watch needs another poll.
     async fn report(
         &self,
         connection: &mut Connection,
@@ -353,7 +356,7 @@ impl TablePoller {
         ddl: DdlCapture,
         coverage: &Coverage,
         outcome: &Outcome,
-    ) -> Result<(), PgError> {
+    ) -> Result<bool, PgError> {
         let captured = coverage.captured.iter().map(|it| &it.table);
         let captured: BTreeSet<_> = captured.chain(&coverage.unrequested).collect();
         let left_out = outcome.missing.iter().map(|missing| TableLeftOut {
@@ -382,10 +385,10 @@ impl TablePoller {
             &catalog::generated_keys(connection).await?,
         ));
         warnings::update(&self.parts, &table_warnings::CODES, found);
-        let (parts, has_ddl) = (&self.parts, ddl.captured_by() != DdlRecorder::Disabled);
+        let parts = &self.parts;
         parts
             .partitions
-            .poll(connection, &parts.spec, &parts.status, has_ddl)
+            .poll(connection, &parts.spec, &parts.status, ddl.captured_by())
             .await
     }
 }

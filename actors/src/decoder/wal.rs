@@ -73,6 +73,7 @@ impl SlotReader {
             Ok(mut reading) => {
                 let Err(stop) = self.pump(&mut reading, &mut control).await;
                 let furthest = reading.stream.reader.furthest();
+                self.skip_guard();
                 (self.end_wal(reading, stop).await?, furthest)
             }
         };

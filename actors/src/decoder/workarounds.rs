@@ -12,7 +12,7 @@ use pgcapture_engine::{
     lsn::Lsn,
     slot::{mode::SlotMode, synchronous::SyncRole},
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
 use crate::{
@@ -29,6 +29,9 @@ use crate::{
 /// walsender is terminated.
 const RELEASE_MAX: Duration = Duration::from_secs(2);
 const RELEASE_POLL: Duration = Duration::from_millis(5);
+
+/// Timeout for looking up the cache guard's suspects. After it, the cache counts as stale.
+const SUSPECTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The I/O that a message needs before or after it is decoded.
 enum Workaround {
@@ -64,6 +67,7 @@ impl SlotReader {
         mut rows: impl Iterator<Item = SlotRow<'m>>,
         until: Until,
     ) -> Result<(), AgentError> {
+        self.guard.add_boundary(*self.stale_before.borrow());
         if self.pglogical.is_some() {
             // Boxed, so that this rare path does not enlarge the future.
             return Box::pin(self.decode_pglogical_messages(rows, until)).await;
@@ -112,8 +116,10 @@ impl SlotReader {
         }
         self.decode(translated.messages()).await?;
         for message in translated.messages() {
-            if let Action::Restart(at) = self.guard.observe(row.lsn, message) {
-                return Err(AgentError::StaleCache(at));
+            match self.guard.observe(row.lsn, message) {
+                Action::Restart(at) => return Err(AgentError::StaleCache(at)),
+                Action::CheckSuspects(at) => self.check_suspects(at).await?,
+                Action::Decode | Action::CompleteOldRow(_) => {}
             }
         }
         if translated.is_of_root {
@@ -141,10 +147,47 @@ impl SlotReader {
                 self.decode(once(row.payload)).await?;
                 Err(AgentError::StaleCache(at))
             }
+            Action::CheckSuspects(at) => {
+                self.decode(once(row.payload)).await?;
+                self.check_suspects(at).await
+            }
             Action::CompleteOldRow(relation) => {
                 self.handle_old_row(relation, row.lsn, row.payload).await
             }
         }
+    }
+
+    /// Fails with [`AgentError::StaleCache`] unless the catalog shows that the transaction which ends at `at` has left
+    /// the cache intact. Warns if the transaction's own rows have an outdated name.
+    async fn check_suspects(&mut self, at: Lsn) -> Result<(), AgentError> {
+        let suspects = self.guard.take_suspects();
+        let lookup = async {
+            let mut control = Connection::connect(&self.config, Replication::Off).await?;
+            catalog::altered_suspects(&mut control, &self.spec.slot, &suspects).await
+        };
+        let source = &self.spec.source;
+        match timeout(SUSPECTS_TIMEOUT, lookup).await {
+            Ok(Ok(altered)) if altered.is_empty() => return Ok(()),
+            Ok(Ok(altered)) => {
+                let renamed = altered.into_iter().filter_map(|it| it.renamed);
+                for (sent, current) in renamed {
+                    let text = format!(
+                        "the transaction that ends at {at} may have been open while {sent} became {current}; \
+                         its rows have the old name"
+                    );
+                    raise_warning(source, &self.status, &codes::STALE_CACHE, text);
+                }
+            }
+            Ok(Err(error)) => {
+                info!(source, %error, "cannot check whether pgoutput's cache is stale")
+            }
+            Err(_) => info!(
+                source,
+                "the check whether pgoutput's cache is stale timed out"
+            ),
+        }
+        self.guard.confirm_restart(at);
+        Err(AgentError::StaleCache(at))
     }
 
     async fn handle_old_row(
@@ -223,6 +266,12 @@ impl SlotReader {
             sleep(RELEASE_POLL).await;
         }
         Ok(ModeExit::SwitchMode)
+    }
+
+    /// Notifies the cache guard that it has not observed the changes that were read so far.
+    pub(super) fn skip_guard(&mut self) {
+        let reached = self.history.lsn(self.read_position().reached);
+        self.guard.skip_to(reached);
     }
 
     /// Returns whether the walsender has passed DDL that was detected by polling the catalog.

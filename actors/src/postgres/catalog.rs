@@ -38,7 +38,10 @@ pub(in crate::postgres) use self::{
 pub use self::{
     new_slot::{create_plugin_slot, create_slot},
     owner::{DatabaseIdentity, database_identity, mark_slot_sql, may_share_source, slot_history},
-    partitions::{attached_partitions, cached_entries, has_had_rows, has_rows_around},
+    partitions::{
+        AlteredTable, altered_suspects, attached_partitions, cached_entries, has_had_rows,
+        has_rows_around, open_writers,
+    },
     plan::{DEFAULT_TABLE_PATTERN, SourcePlan, SourceRequest, TablePlan, plan_source, plan_tables},
     preflight::{PreflightRequest, preflight},
     probe::{DatabaseState, SourceProbe, database_state, probe_source},

@@ -79,6 +79,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
         include_str!("ddl/grantees.sql"),
         include_str!("ddl/spares.sql"),
         include_str!("ddl/waits.sql"),
+        include_str!("ddl/writers.sql"),
         include_str!("ddl/losses.sql"),
         include_str!("ddl/partitions.sql"),
         include_str!("ddl/tables.sql"),
@@ -99,7 +100,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 21;
+const VERSION: u32 = 22;
 
 /// The scripts that remove DDL capture. Each must run in its own transaction.
 pub static REMOVE: LazyLock<[String; 2]> = LazyLock::new(|| {

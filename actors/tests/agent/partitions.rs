@@ -12,7 +12,7 @@ use pgcapture_actors::{
 use pgcapture_engine::{
     cluster::Gap, slot::reader_choice::ReaderMode, tables::coverage::TableSpec,
 };
-use pgcapture_harness::{Server, ServerSetup};
+use pgcapture_harness::{Server, ServerSetup, Session};
 use pgcapture_proto::pgcapture::{Field, field::Value};
 
 use super::world::Harness;
@@ -238,6 +238,129 @@ fn a_partition_that_14_may_have_skipped_is_reported_and_then_captured() {
                 "public.events:10 public.events:32"
             );
             agent.drain().await;
+        }
+    });
+}
+
+/// Opens a transaction that has written row 2 directly to a partition, and holds no lock on the partitioned table.
+async fn open_writer(harness: &Harness) -> Session {
+    let writer = harness.server.session("postgres").await.unwrap();
+    writer.sql("INSERT INTO first VALUES (1)").await.unwrap();
+    writer
+        .sql("BEGIN; INSERT INTO first VALUES (2)")
+        .await
+        .unwrap();
+    writer
+}
+
+/// The slot's session starts after the rename, because the agent restarts or the WAL reader falls back.
+async fn renames_during_a_transaction(
+    setup: ServerSetup,
+    rename: &str,
+    name: &str,
+    reader: ReaderMode,
+) {
+    let harness = start_harness(setup, TABLES, true).await;
+    let mut agent = harness.start(spec("s", reader));
+    let writer = open_writer(&harness).await;
+    harness.write(rename).await;
+    if reader == ReaderMode::Slot {
+        harness.caught_up().await;
+        agent.drain().await;
+        agent = harness.start(spec("s", reader));
+    }
+    writer.sql("COMMIT").await.unwrap();
+    harness
+        .write(&format!("INSERT INTO {name} VALUES (3)"))
+        .await;
+    let last = harness.changes().await.pop().unwrap();
+    assert_eq!(
+        format!("{}.{}", last.schema, last.table),
+        name,
+        "{reader:?}"
+    );
+    let text = warning(&agent, "PGC-S37").await;
+    assert!(
+        text.contains(&format!("public.events became {name};")),
+        "{text}"
+    );
+    agent.drain().await;
+}
+
+#[test]
+fn a_transaction_that_is_open_during_a_rename_does_not_name_later_rows() {
+    on_node_runtime(async {
+        for (rename, name, reader) in [
+            (
+                "ALTER TABLE events RENAME TO renamed",
+                "public.renamed",
+                ReaderMode::Slot,
+            ),
+            (
+                "ALTER TABLE events RENAME TO renamed",
+                "public.renamed",
+                ReaderMode::Log,
+            ),
+            (
+                "ALTER SCHEMA public RENAME TO shop",
+                "shop.events",
+                ReaderMode::Log,
+            ),
+        ] {
+            renames_during_a_transaction(Server::setup(), rename, name, reader).await;
+        }
+    });
+}
+
+#[test]
+fn a_backlog_with_a_transaction_that_is_open_during_a_rename_causes_a_warning() {
+    on_node_runtime(async {
+        let harness = start_harness(Server::setup(), TABLES, true).await;
+        let writer = open_writer(&harness).await;
+        harness.sql("ALTER TABLE events RENAME TO renamed").await;
+        writer.sql("COMMIT").await.unwrap();
+        let agent = harness.start(spec("s", ReaderMode::Log));
+        harness.write("INSERT INTO renamed VALUES (3)").await;
+        assert_eq!(
+            inserted(&harness).await,
+            "public.events:1 public.events:2 public.renamed:3"
+        );
+        warning(&agent, "PGC-S37").await;
+        agent.drain().await;
+    });
+}
+
+async fn moves_during_a_transaction(setup: ServerSetup, captures_ddl: bool) {
+    let tables = format!("{TABLES}; ALTER PUBLICATION p SET TABLES IN SCHEMA app");
+    let harness = start_harness(setup, &tables, captures_ddl).await;
+    let agent = start_watching(&harness).await;
+    let writer = open_writer(&harness).await;
+    harness.write("ALTER TABLE events SET SCHEMA app").await;
+    if !captures_ddl {
+        warning(&agent, "PGC-S37").await;
+        harness.caught_up().await;
+    }
+    writer.sql("COMMIT").await.unwrap();
+    if !captures_ddl {
+        let is_late = |it: &Diagnostic| it.text.ends_with("that wrote to it was open");
+        watch_for(agent.status(), |it| it.warnings.iter().any(is_late)).await;
+        harness.caught_up().await;
+    }
+    harness.write("INSERT INTO app.events VALUES (3)").await;
+    assert_eq!(inserted(&harness).await, "app.events:3");
+    let leftovers = "SELECT (SELECT count(*) FROM pg_publication WHERE pubname ~ 'refresh') \
+        + (SELECT count(*) FROM pg_namespace WHERE nspname ~ 'refresh')";
+    assert_eq!(harness.server.value(leftovers).await.unwrap(), "0");
+    agent.drain().await;
+}
+
+#[test]
+fn a_transaction_that_is_open_during_a_move_into_a_published_schema_does_not_hide_later_rows() {
+    on_node_runtime(async {
+        for (majors, captures_ddl) in [(15..=17, true), (18..=19, true), (15..=19, false)] {
+            if let Some(setup) = Server::setup().with_major(majors).unwrap() {
+                moves_during_a_transaction(setup, captures_ddl).await;
+            }
         }
     });
 }

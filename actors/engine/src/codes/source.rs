@@ -431,7 +431,8 @@ pub const STALE_CACHE: ErrorCode = ErrorCode {
            before 18 also miss renamed schemas, and 14 misses attached and detached partitions. pgcapture \
            reconnects to correct this. Without DDL capture, it reconnects only after a few seconds. If the \
            altering transaction wrote to the table both before and after the schema change, the rows that \
-           it wrote afterwards cannot be corrected.",
+           it wrote afterwards cannot be corrected. Neither can the rows of another transaction that was open \
+           during the change.",
     next: "Send the table's rows again: `pgcapture dump start NAME --table SCHEMA.TABLE`; check replicas with \
            `pgcapture replica verify NAME`. Enable DDL capture, and commit after such a statement. `pgcapture source pause NAME` \
            and `pgcapture source resume NAME` clear this warning.",
@@ -709,8 +710,8 @@ pub const DETACH_UNFINISHED: ErrorCode = ErrorCode {
 pub const DDL_OUTDATED: ErrorCode = ErrorCode {
     code: "PGC-S90",
     title: "the event triggers are from an earlier release",
-    text: "The node normally updates the event triggers itself, but its role lacks the privileges to do so \
-           in this database. Until they are updated, pg_dump fails for roles that are not superusers, the \
+    text: "The node normally updates the event triggers itself, but its role lacks the privileges to do so, \
+           or the database's own event triggers make the update too slow. Until they are updated, pg_dump fails for roles that are not superusers, the \
            first rows of new tables are not captured, and replicas cannot check the statements that they \
            replay.",
     next: "Ask a database administrator to run the SQL printed by: pgcapture source ddl install NAME --print.",

@@ -13,6 +13,12 @@
 //! session that starts at that transaction. Later transactions are decoded by a session that starts
 //! after it. The output then does not depend on where reading began, and matches the WAL reader's.
 //!
+//! These statements do not wait for a transaction that writes directly to a partition, or to a table of
+//! the renamed schema. pgoutput decodes that transaction with the older catalog, which makes the cache of
+//! any session stale again. The guard therefore keeps *boundaries*: the positions at which such a
+//! statement committed, or before which the guard would not have seen one. The tables of a transaction
+//! that was open across a boundary are [`Suspect`]s, and the catalog shows whether they were altered.
+//!
 //! The same restarts refresh the names that `pglogical_output` caches. A two-phase slot caches the effect
 //! of DDL at its `PREPARE`, and keeps it after a rollback, so prepared DDL also causes a restart.
 //!
@@ -41,6 +47,10 @@ pub const PARTITIONS_FIXED_SINCE: u32 = 150_000;
 /// First PostgreSQL version whose pgoutput tracks schema renames.
 pub const SCHEMAS_FIXED_SINCE: u32 = 180_000;
 
+/// Maximum number of boundaries. A transaction that is still open across a forgotten boundary is also open across the
+/// later ones.
+const BOUNDARIES_MAX: usize = 16;
+
 /// The action that the caller must take for a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
@@ -48,9 +58,20 @@ pub enum Action {
     Decode,
     /// Decode the message, then start a new session at this LSN.
     Restart(Lsn),
+    /// Decode the message, which is a commit. Then look up [`CacheGuard::take_suspects`] in the catalog. If one of them
+    /// may have been altered, call [`CacheGuard::confirm_restart`] and start a new session at this LSN.
+    CheckSuspects(Lsn),
     /// Restore the defaults in the message's old row (see [`crate::decode::old_row`]), then decode it.
     /// Holds the relation's OID.
     CompleteOldRow(u32),
+}
+
+/// A table that pgoutput described for a transaction which was open across a boundary.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Suspect {
+    pub oid: u32,
+    pub schema: String,
+    pub name: String,
 }
 
 /// Watches pgoutput messages for DDL that leaves the relation cache stale.
@@ -59,10 +80,9 @@ pub struct CacheGuard {
     session: Session,
     /// LSN of the last requested restart.
     restart_point: Lsn,
-    /// Commit LSNs of the last table rename or move, and of the last schema rename. A transaction
-    /// that was open across such a commit puts the old name into a new session's cache.
-    table_renamed_at: Lsn,
-    schema_renamed_at: Lsn,
+    boundaries: BTreeSet<Lsn>,
+    /// The earliest start of a session since the guard last missed some WAL.
+    observed_from: Option<Lsn>,
     root_description_count: u64,
     misnamed: BTreeSet<String>,
 }
@@ -86,6 +106,7 @@ struct Session {
     ddl_log: Option<(u32, usize)>,
     /// Tables whose description the open transaction has made stale.
     stale: BTreeSet<u32>,
+    suspects: BTreeSet<u32>,
 }
 
 #[derive(Debug)]
@@ -106,6 +127,39 @@ impl CacheGuard {
             start,
             ..Session::default()
         };
+        if self.observed_from.is_none_or(|from| start < from) {
+            self.observed_from = Some(start);
+            self.add_boundary(start);
+        }
+    }
+
+    /// Records that the WAL before `until` was read without this guard.
+    pub fn skip_to(&mut self, until: Lsn) {
+        self.observed_from = None;
+        self.add_boundary(until);
+    }
+
+    /// Records that a table or a schema may have been altered before `at`.
+    pub fn add_boundary(&mut self, at: Lsn) {
+        if self.boundaries.insert(at) && self.boundaries.len() > BOUNDARIES_MAX {
+            self.boundaries.pop_first();
+        }
+    }
+
+    /// Returns the suspects of the transaction that has just committed.
+    pub fn take_suspects(&mut self) -> Vec<Suspect> {
+        let oids = mem::take(&mut self.session.suspects);
+        let suspect = |oid| {
+            let table = self.session.tables.get(&oid)?;
+            let (schema, name) = (table.schema.clone(), table.name.clone());
+            Some(Suspect { oid, schema, name })
+        };
+        oids.into_iter().filter_map(suspect).collect()
+    }
+
+    /// Records the restart that follows [`Action::CheckSuspects`].
+    pub const fn confirm_restart(&mut self, at: Lsn) {
+        self.restart_point = at;
     }
 
     /// Returns the LSN of the last restart. A session that starts earlier would have to be
@@ -152,7 +206,7 @@ impl CacheGuard {
     pub fn observe(&mut self, lsn: Lsn, message: &[u8]) -> Action {
         let session = &self.session;
         let [kind @ (b'I' | b'U' | b'D'), a, b, c, d, tuple, ..] = *message else {
-            return self.other(message);
+            return self.other(lsn, message);
         };
         let relation = u32::from_be_bytes([a, b, c, d]);
         let is_ddl = kind == b'I' && session.ddl_log.is_some_and(|(oid, _)| oid == relation);
@@ -175,11 +229,11 @@ impl CacheGuard {
         }
     }
 
-    fn other(&mut self, message: &[u8]) -> Action {
+    fn other(&mut self, lsn: Lsn, message: &[u8]) -> Action {
         let session = &mut self.session;
         match message.first() {
             Some(b'R') => session.describe(message),
-            Some(b'T') => session.described = [None; 2],
+            Some(b'T') => self.note_truncate(lsn, message),
             Some(b'B' | b'C') => match Message::parse(message) {
                 Ok(Message::Begin(begin)) => {
                     session.transaction = Some((begin.final_lsn, begin.xid));
@@ -191,6 +245,8 @@ impl CacheGuard {
                     session.transaction = None;
                     if mem::take(&mut session.is_restart_due) {
                         return self.restart(commit.end_lsn);
+                    } else if !session.suspects.is_empty() {
+                        return Action::CheckSuspects(commit.end_lsn);
                     }
                 }
                 // The decoder reports malformed messages.
@@ -217,10 +273,26 @@ impl CacheGuard {
         }
         table.is_root = before_last == Some(relation);
         self.root_description_count += u64::from(table.is_root);
-        let commit = session.transaction.map_or(Lsn::ZERO, |(commit, _)| commit);
-        let spans = |renamed_at: Lsn| lsn < renamed_at && renamed_at < commit;
-        session.is_restart_due |=
-            spans(self.schema_renamed_at) || (table.is_root && spans(self.table_renamed_at));
+        if self.crosses_boundary(lsn) {
+            self.session.suspects.insert(relation);
+        }
+    }
+
+    #[cold]
+    fn note_truncate(&mut self, lsn: Lsn, message: &[u8]) {
+        let is_described = mem::take(&mut self.session.described) != [None; 2];
+        if is_described
+            && self.crosses_boundary(lsn)
+            && let Ok(Message::Truncate(truncate)) = Message::parse(message)
+        {
+            self.session.suspects.extend(truncate.relation_ids());
+        }
+    }
+
+    /// Returns whether there is a boundary between the change at `lsn` and the commit of its transaction.
+    fn crosses_boundary(&self, lsn: Lsn) -> bool {
+        let commit = self.session.transaction.map_or(Lsn::ZERO, |(at, _)| at);
+        self.boundaries.iter().any(|at| lsn < *at && *at <= commit)
     }
 
     /// Handles an insert into `pgcapture.ddl_logs`. Returns `None` if no immediate restart is
@@ -239,13 +311,11 @@ impl CacheGuard {
             return None;
         };
         let statement = Statement::new(query, message);
+        if statement.renames_schema() || statement.moves_table() || statement.may_alter_root() {
+            self.add_boundary(Lsn(commit.0 + 1));
+        }
+        let session = &mut self.session;
         let renames_schema = session.caches_schema_names && statement.renames_schema();
-        if renames_schema {
-            self.schema_renamed_at = commit;
-        }
-        if statement.renames_table() {
-            self.table_renamed_at = commit;
-        }
         let mut roots = session.tables.values().filter(|it| it.is_root);
         let is_stale = renames_schema
             || statement.moves_table()

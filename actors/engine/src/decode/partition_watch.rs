@@ -3,7 +3,7 @@
 //! This works without DDL capture, but only after the fact. Rows written between the two snapshots
 //! may be missing or carry the wrong table name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The kind of catalog object that an entry tracks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,6 +56,37 @@ pub struct Changes {
     pub needs_restart: bool,
     /// The change, OID and entry of each affected object.
     pub objects: Vec<(Change, u32, Entry)>,
+    /// The partitioned tables that may have moved into a published schema.
+    pub moved: Vec<MovedTable>,
+}
+
+/// A partitioned table that has moved into a published schema.
+///
+/// The move does not wait for a transaction that has written directly to a partition. When pgoutput decodes that
+/// transaction, it caches that the partition is not published, and sends nothing that would show it. The session must
+/// therefore be restarted after the last such transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MovedTable {
+    pub oid: u32,
+    pub name: String,
+    pub had_writers: bool,
+    /// The transactions that were open at every poll since the move. `None` before the first poll.
+    writers: Option<BTreeSet<u32>>,
+}
+
+impl MovedTable {
+    /// Records the transactions that are now writing to the table.
+    pub fn observe_writers(&mut self, mut open: BTreeSet<u32>) {
+        open.retain(|xid| self.writers.as_ref().is_none_or(|it| it.contains(xid)));
+        self.had_writers |= !open.is_empty();
+        self.writers = Some(open);
+    }
+
+    /// Returns whether an earlier poll found that all those transactions had ended.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        self.writers.as_ref().is_some_and(BTreeSet::is_empty)
+    }
 }
 
 /// Compares the catalog with the previous snapshot, if there is one.
@@ -79,6 +110,14 @@ pub fn compare(before: Option<&Entries>, now: &Entries) -> Changes {
                 Kind::Partition => Change::Attached,
             };
             changes.objects.push((change, *oid, entry.clone()));
+            if *kind == Kind::Root && !known.is_some_and(|it| it.is_published) {
+                changes.moved.push(MovedTable {
+                    oid: *oid,
+                    name: entry.name.clone(),
+                    had_writers: false,
+                    writers: None,
+                });
+            }
         }
     }
     for (key @ (kind, oid), entry) in before.into_iter().flatten() {
@@ -125,6 +164,22 @@ mod tests {
         );
         assert_eq!(found(Some(&attached), &attached), (false, None));
         assert_eq!(found(Some(&created), &none), (true, Some(Change::Detached)));
+    }
+
+    #[test]
+    fn a_moved_table_is_settled_when_its_first_writers_have_ended() {
+        let outside = entries(Kind::Root, "a", |it| it.is_published = false);
+        let (inside, renamed) = (
+            entries(Kind::Root, "b", |_| ()),
+            entries(Kind::Root, "c", |_| ()),
+        );
+        assert_eq!(compare(Some(&inside), &renamed).moved, []);
+        let mut table = compare(Some(&outside), &inside).moved.remove(0);
+        for open in [[1, 2], [2, 3], [3, 4]] {
+            assert!(!table.is_settled());
+            table.observe_writers(open.into());
+        }
+        assert!(table.is_settled() && table.had_writers);
     }
 
     #[test]

@@ -1,11 +1,13 @@
 //! Reads the catalog entries that pgoutput caches but fails to invalidate, for
-//! [`pgcapture_engine::decode::partition_watch`], and finds the partitions that were attached with rows.
+//! [`pgcapture_engine::decode::partition_watch`] and the cache guard, and finds the partitions that were attached with rows.
 //!
 //! A query with a timeout is a simple query, because it is sent together with its `SET LOCAL`.
 
+use std::collections::BTreeSet;
+
 use pgcapture_engine::{
     decode::{
-        cache_guard::{PARTITIONS_FIXED_SINCE, SCHEMAS_FIXED_SINCE},
+        cache_guard::{PARTITIONS_FIXED_SINCE, SCHEMAS_FIXED_SINCE, Suspect},
         partition_watch::{Entries, Entry, Kind},
     },
     lsn::Lsn,
@@ -115,6 +117,61 @@ fn entry(row: &Row) -> Result<((Kind, u32), Entry), PgError> {
         attached_by_creator: attach_xid.zip(attach_command),
     };
     Ok(((kind, row.get("oid")?), entry))
+}
+
+/// A suspect whose description in pgoutput's cache may be outdated.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AlteredTable {
+    /// The name that pgoutput sent and the current name, if they differ.
+    pub renamed: Option<(String, String)>,
+}
+
+/// Returns the suspects whose schema, or a partitioned table at or above them, may have been altered after the slot's
+/// position. That includes the suspects that no longer exist. This locks no table of the application.
+pub async fn altered_suspects(
+    connection: &mut Connection,
+    slot: &str,
+    suspects: &[Suspect],
+) -> Result<Vec<AlteredTable>, PgError> {
+    let sql = format!(
+        "SELECT s.nspname || '.' || s.relname AS sent, n.nspname || '.' || c.relname AS current \
+         FROM (SELECT age(catalog_xmin) AS slot_age FROM {}) slot, \
+           ROWS FROM (unnest($1::oid[]), unnest($2::text[]), unnest($3::text[])) s (id, nspname, relname) \
+         LEFT JOIN pg_class c ON c.oid = s.id LEFT JOIN pg_namespace n ON n.oid = c.relnamespace \
+         WHERE c.oid IS NULL OR s.nspname <> 'pgcapture' AND NOT EXISTS (\
+           SELECT FROM pg_namespace WHERE nspname = s.nspname::name AND age(xmin) NOT BETWEEN 0 AND slot_age) \
+         OR EXISTS (SELECT FROM pg_class root WHERE relkind = 'p' \
+           AND root.oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(c.oid))) \
+           AND (age(root.xmin) BETWEEN 0 AND slot_age OR EXISTS (\
+             SELECT FROM pg_index i WHERE indrelid = root.oid AND age(i.xmin) BETWEEN 0 AND slot_age)))",
+        current_slot(slot)
+    );
+    let oids = Vec::from_iter(suspects.iter().map(|it| it.oid));
+    let schemas = Vec::from_iter(suspects.iter().map(|it| it.schema.clone()));
+    let names = Vec::from_iter(suspects.iter().map(|it| it.name.clone()));
+    let rows = connection.query(&sql, &[&oids, &schemas, &names]).await?;
+    let altered = |row: &Row| {
+        let (sent, current): (String, Option<String>) = (row.get("sent")?, row.get("current")?);
+        let renamed = current.filter(|it| *it != sent).map(|it| (sent, it));
+        Ok(AlteredTable { renamed })
+    };
+    rows.iter().map(altered).collect()
+}
+
+/// Returns the IDs of the open transactions that may have written to a table or its partitions.
+pub async fn open_writers(
+    connection: &mut Connection,
+    table: u32,
+) -> Result<BTreeSet<u32>, PgError> {
+    let sql = format!(
+        "WITH locks AS (TABLE pg_locks) SELECT transactionid::text::oid FROM locks \
+         WHERE mode = 'ExclusiveLock' AND transactionid IS NOT NULL AND virtualtransaction IN (\
+           SELECT virtualtransaction FROM locks WHERE mode = 'RowExclusiveLock' AND granted AND relation IN ({}) \
+           AND database = (SELECT oid FROM pg_database WHERE datname = current_database()))",
+        with_partitions("SELECT $1::oid")
+    );
+    let xids: Vec<u32> = connection.query_column(&sql, &[&table]).await?;
+    Ok(BTreeSet::from_iter(xids))
 }
 
 /// Returns a query for the OIDs that `tables` selects, and those of their partitions. Unlike `pg_partition_tree`, it takes no

@@ -173,6 +173,7 @@ BEGIN
     members := pgcapture.published_parents(id);
     PERFORM pgcapture.check_files(members, has_replicas);
     PERFORM pgcapture.note_files(members);
+    PERFORM pgcapture.report_late_writers();
     FOR kept IN SELECT DISTINCT kind, relation::oid, c.oid IS NULL OR kind = 'file' AND NOT relispartition AS is_gone,
             kind = 'file' AND value <> relfilenode::text AS has_new_file
         FROM pgcapture.ddl_state LEFT JOIN pg_class c ON c.oid = relation WHERE relation IS NOT NULL ORDER BY 2

@@ -135,5 +135,8 @@ BEGIN
     AND relkind IN ('r', 'p') AND relpersistence = 'p'
     AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = c.oid)
     AND NOT (relispartition AND pnnspid = (SELECT root.relnamespace FROM pg_class root WHERE root.oid = pg_partition_root(c.oid)));
+    IF FOUND AND EXISTS (SELECT FROM pg_class WHERE oid = moved AND relkind = 'p') THEN
+        PERFORM pgcapture.invalidate_pgoutput();
+    END IF;
 END
 $function$;

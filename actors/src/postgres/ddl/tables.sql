@@ -456,6 +456,7 @@ CREATE OR REPLACE FUNCTION pgcapture.report_type_users()
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     id oid;
+    ids oid[];
 BEGIN
     FOR id IN WITH RECURSIVE used (type_id, table_id) AS (
             SELECT coalesce((SELECT reltype FROM pg_class WHERE tableoid = classid AND oid = objid), objid), NULL::oid
@@ -469,7 +470,9 @@ BEGIN
         SELECT table_id FROM used WHERE table_id IS NOT NULL
     LOOP
         PERFORM pgcapture.tell_of_table('table_stale', id, ''::text);
+        ids := ids || id;
     END LOOP;
+    PERFORM pgcapture.note_writers(ids) WHERE ids IS NOT NULL;
 END
 $function$;
 

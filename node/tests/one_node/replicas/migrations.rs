@@ -399,7 +399,17 @@ async fn a_transaction_keeps_its_outcome_when_a_later_one_commits_first_on_each_
         assert_eq!(pair.schema_differences().await?, [""; 0], "{earlier}");
     }
     assert_eq!(pair.replica.value("SELECT m FROM moods").await?, "fine");
-    Ok(())
+
+    // The row arrives with a label that the replica accepts, but that now has another meaning.
+    slow.sql("BEGIN; INSERT INTO moods VALUES (2, 'fine')")
+        .await?;
+    source
+        .sql("ALTER TYPE mood RENAME VALUE 'fine' TO 'good'; ALTER TYPE mood ADD VALUE 'fine'")
+        .await?;
+    pair.until_applied().await?;
+    slow.sql("COMMIT").await?;
+    let labels = "SELECT string_agg(m::text, ' ') FROM moods";
+    pair.replica.until(labels, "good good").await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -48,15 +48,23 @@ impl Statement {
     /// Returns whether the statement may change the description of the partitioned table `root`
     /// without touching its partitions.
     pub(super) fn may_redescribe(&self, root: &str) -> bool {
-        // Attaching the last partition's index makes the root's key valid.
-        let may_validate_key = self.has("alter", "index") && self.has("attach", "partition");
+        let is_plain = root.is_ascii() && root.chars().all(is_word_character);
+        let may_be_named = self.is_unknown || !is_plain || self.names(root);
+        self.may_validate_key() || (self.may_alter_root() && may_be_named)
+    }
+
+    /// Like [`Self::may_redescribe`], for any partitioned table.
+    pub(super) fn may_alter_root(&self) -> bool {
         let is_alter = self.has("alter", "table") || self.has("alter", "index");
         let changes_root = self.has("rename", "to")
             || self.has("replica", "identity")
             || self.has("primary", "key");
-        let is_plain = root.is_ascii() && root.chars().all(is_word_character);
-        let may_be_named = self.is_unknown || !is_plain || self.names(root);
-        may_validate_key || (is_alter && changes_root && may_be_named)
+        self.may_validate_key() || (is_alter && changes_root)
+    }
+
+    /// Attaching the last partition's index makes the root's key valid.
+    fn may_validate_key(&self) -> bool {
+        self.has("alter", "index") && self.has("attach", "partition")
     }
 
     /// Returns whether `name` occurs in the statement as a whole word.

@@ -40,14 +40,14 @@ fn ddl(text: &str) -> Vec<Vec<u8>> {
 }
 
 /// Feeds the guard a transaction whose changes have LSN `first`. Returns the LSN of the resulting
-/// restart, if any.
+/// restart or check, if any.
 fn run(guard: &mut CacheGuard, first: u64, commit: u64, changes: &[Vec<u8>]) -> Option<u64> {
     let (at, end) = (commit.to_be_bytes(), (commit + 1).to_be_bytes());
     let begin = [b"B", &at[..], &[0; 12]].concat();
     let commit = [b"C\0", &at[..], &end, &[0; 8]].concat();
     let mut messages = [&begin].into_iter().chain(changes).chain([&commit]);
     messages.find_map(|message| match guard.observe(Lsn(first), message) {
-        Action::Restart(at) => Some(at.0),
+        Action::Restart(at) | Action::CheckSuspects(at) => Some(at.0),
         Action::Decode | Action::CompleteOldRow(_) => None,
     })
 }
@@ -98,16 +98,42 @@ fn a_session_that_starts_at_the_statement_is_restarted_after_its_commit() {
 }
 
 #[test]
-fn a_transaction_that_was_open_across_a_rename_causes_another_restart() {
+fn the_tables_of_a_transaction_that_was_open_across_a_rename_are_suspects() {
     let mut guard = CacheGuard::default();
+    let rename = ddl("ALTER SCHEMA app RENAME TO x");
+    guard.begin_session(V14, Lsn(1));
+    assert_eq!(run(&mut guard, 15, 20, &rename), Some(20));
     guard.begin_session(V14, Lsn(20));
-    assert_eq!(
-        run(&mut guard, 15, 20, &ddl("ALTER SCHEMA app RENAME TO x")),
-        Some(21)
-    );
+    assert_eq!(run(&mut guard, 15, 20, &rename), Some(21));
     let row = [relation(7, "app", "t"), insert(7, "")];
     guard.begin_session(V14, Lsn(21));
     assert_eq!(run(&mut guard, 12, 30, &row), Some(31));
+    let (schema, name) = ("app".to_owned(), "t".to_owned());
+    assert_eq!(
+        guard.take_suspects(),
+        [Suspect {
+            oid: 7,
+            schema,
+            name
+        }]
+    );
     guard.begin_session(V14, Lsn(31));
     assert_eq!(run(&mut guard, 25, 40, &row), None);
+}
+
+#[test]
+fn only_the_end_of_unobserved_wal_is_a_boundary_so_restarts_do_not_cause_more_restarts() {
+    let mut guard = CacheGuard::default();
+    guard.begin_session(V15, Lsn(20));
+    assert_eq!(run(&mut guard, 12, 20, &root_row()), Some(21));
+    guard.begin_session(V15, Lsn(21));
+    assert_eq!(run(&mut guard, 20, 30, &root_row()), None);
+    guard.skip_to(Lsn(50));
+    guard.begin_session(V15, Lsn(40));
+    assert_eq!(run(&mut guard, 39, 41, &root_row()), Some(42));
+    assert_eq!(guard.take_suspects().len(), 1);
+    assert_eq!(run(&mut guard, 42, 45, &root_row()), None);
+    let truncate = [b"T\0\0\0\x01\0", &ROOT.to_be_bytes()[..]].concat();
+    let truncate = [relation(ROOT, "app", "events"), truncate];
+    assert_eq!(run(&mut guard, 49, 60, &truncate), Some(61));
 }

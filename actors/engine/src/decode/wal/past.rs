@@ -42,6 +42,9 @@ struct Definition {
     /// Applies to the records that end after `from` and not after `until`.
     from: Lsn,
     until: Option<Lsn>,
+    /// The table has another name now. The slot reader decodes its rows in a transaction that commits after `until`,
+    /// and warns of their outdated name.
+    is_renamed: bool,
 }
 
 #[derive(Debug)]
@@ -58,8 +61,9 @@ pub(super) struct Past {
     changed_at: Lsn,
     /// The commit of the last schema change of any kind.
     pub(super) last_change: Lsn,
-    /// Whether the transaction being sent is the one that commits at `changed_at`. No past definition applies to its
-    /// rows.
+    /// The commit of the transaction being sent.
+    commit: Lsn,
+    /// Whether that transaction is the one that commits at `changed_at`. No past definition applies to its rows.
     is_suspended: bool,
     /// A file and an LSN. In the transaction being sent, the file's rows up to that LSN are skipped, because pgoutput
     /// does not send them.
@@ -90,6 +94,7 @@ impl Past {
             definitions: BTreeMap::new(),
             changed_at: last_change,
             last_change,
+            commit: Lsn::ZERO,
             is_suspended: false,
             unsent: None,
         }
@@ -110,6 +115,7 @@ impl Past {
     /// Starts sending the transaction that commits at `commit`. Past definitions are suspended if it changed the
     /// schema, because a transaction sees its own schema changes before it commits.
     pub(super) fn begin(&mut self, commit: Lsn) {
+        self.commit = commit;
         self.is_suspended = commit == self.changed_at;
         self.unsent = None;
     }
@@ -139,7 +145,8 @@ impl Past {
     /// Returns how to decode the record that ends at `lsn`.
     pub(super) fn rows(&mut self, file: FileNode, lsn: Lsn) -> Option<&mut Rows> {
         let found = self.definitions.get_mut(&file)?;
-        let applies = found.from < lsn && found.until.is_none_or(|until| lsn <= until);
+        let end = if found.is_renamed { self.commit } else { lsn };
+        let applies = found.from < lsn && found.until.is_none_or(|until| end <= until);
         (applies && !self.is_suspended).then_some(&mut found.rows)
     }
 
@@ -173,9 +180,18 @@ impl Past {
         if self.definitions.len() >= DEFINITIONS_MAX {
             self.definitions.clear();
         }
-        let (from, until) = (self.changed_at, None);
-        self.definitions
-            .insert(probe.file, Definition { rows, from, until });
+        let target = messages.first().and_then(|it| relation(it));
+        let is_renamed = target.is_some_and(|past| {
+            let class = facts.classes.get(&past.id);
+            class.is_some_and(|now| (past.schema, past.table) != (&now.schema, &now.name))
+        });
+        let definition = Definition {
+            rows,
+            from: self.changed_at,
+            until: None,
+            is_renamed,
+        };
+        self.definitions.insert(probe.file, definition);
         self.definitions.get(&probe.file).map(|it| &it.rows)
     }
 

@@ -1,0 +1,51 @@
+-- Handles statements that change how a table's rows are decoded, but do not wait for the transactions that are writing to it.
+-- PostgreSQL decodes such a transaction with the catalog from before the statement, even if it commits afterwards.
+
+-- Makes pgoutput forget how it publishes each table. Otherwise, it would never send the rows of a partition that it had
+-- found unpublished. Creating and dropping an object of our own waits for no lock.
+CREATE OR REPLACE FUNCTION pgcapture.invalidate_pgoutput()
+RETURNS void LANGUAGE sql AS $function$
+    SELECT pgcapture.run_own(
+        format(
+            'CREATE %1$s %2$I; DROP %1$s %2$I',
+            CASE WHEN current_setting('server_version_num')::int < 180000 THEN 'PUBLICATION' ELSE 'SCHEMA' END,
+            'pgcapture_refresh_' || pg_current_xact_id()),
+        false)
+$function$;
+
+-- Lists the other transactions that may have written to each table.
+CREATE OR REPLACE FUNCTION pgcapture.open_writers(OUT id oid, OUT writer xid)
+RETURNS SETOF record LANGUAGE sql AS $function$
+    WITH locks AS (SELECT * FROM pg_locks WHERE granted AND pid IS DISTINCT FROM pg_backend_pid())
+    SELECT held.relation, own.transactionid FROM locks held JOIN locks own USING (virtualtransaction)
+    WHERE held.mode = 'RowExclusiveLock' AND held.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    AND own.locktype = 'transactionid' AND own.mode = 'ExclusiveLock'
+$function$;
+
+-- After a change of a type: records the open writers of the tables that use it, in state of kind `writer`. Their rows will
+-- have the old labels or attributes, and may commit after the dump that the change has caused.
+CREATE OR REPLACE FUNCTION pgcapture.note_writers(ids oid[])
+RETURNS void LANGUAGE sql AS $function$
+    INSERT INTO pgcapture.ddl_state (kind, relation, owned_since)
+    SELECT 'writer', id, writer FROM pgcapture.open_writers() WHERE id = ANY (ids)
+$function$;
+
+-- Reports each of those tables again once its recorded writers have ended.
+CREATE OR REPLACE FUNCTION pgcapture.report_late_writers()
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    noted record;
+BEGIN
+    FOR noted IN SELECT relation::oid, array_agg(ctid) AS rows,
+            bool_or(owned_since IN (SELECT writer FROM pgcapture.open_writers())) AS is_open
+        FROM pgcapture.ddl_state WHERE kind = 'writer' GROUP BY 1
+    LOOP
+        IF noted.is_open THEN
+            PERFORM set_config('pgcapture.postponed', 'on', true);
+        ELSE
+            PERFORM pgcapture.send_stale(noted.relation, ''::text, true);
+            PERFORM pgcapture.forget_rows(noted.rows);
+        END IF;
+    END LOOP;
+END
+$function$;
