@@ -179,7 +179,7 @@ impl SlotReader {
                 }
             }
             Ok(Err(error)) => {
-                info!(source, %error, "cannot check whether pgoutput's cache is stale")
+                info!(source, %error, "cannot check whether pgoutput's cache is stale");
             }
             Err(_) => info!(
                 source,

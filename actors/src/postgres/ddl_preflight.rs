@@ -56,10 +56,10 @@ pub enum Installation {
 
 impl From<PgError> for Installation {
     fn from(error: PgError) -> Self {
-        match error {
-            error if error.is_lock_conflict() => Self::Blocked,
-            PgError::Server(error) => Self::Rejected(error.message),
-            error => Self::Rejected(error.to_string()),
+        match error.server_error() {
+            _ if error.is_lock_conflict() => Self::Blocked,
+            Some(error) => Self::Rejected(error.message.clone()),
+            None => Self::Rejected(error.to_string()),
         }
     }
 }
