@@ -1,6 +1,9 @@
 //! Keeps a source's event triggers up to date and configures which new tables they publish.
 
-use pgcapture_engine::codes::source::{DDL_ALTERED, DDL_MISSING, DDL_OUTDATED, NAME};
+use pgcapture_engine::codes::{
+    source::{DDL_MISSING, DDL_OUTDATED, NAME},
+    source_ddl::DDL_ALTERED,
+};
 use tracing::{debug, info};
 
 use super::{host::CaptureSpec, parts::PipelineParts, status::Diagnostic, warnings};
@@ -28,7 +31,7 @@ pub(super) async fn run(
     let steps = async {
         warn_if_not_captured(parts, connection, wanted, *ddl).await?;
         update(parts, connection, ddl).await?;
-        warn_if_altered(parts, connection, wanted, *ddl).await?;
+        warn_if_altered(parts, connection, *ddl).await?;
         Ok(!ddl.is_current() || configure_triggers(parts, connection, wanted).await?)
     };
     match steps.await {
@@ -78,20 +81,18 @@ async fn warn_if_not_captured(
     Ok(())
 }
 
-/// Warns if replicas may lack DDL that ran while an event trigger was disabled.
+/// Warns if the stream may be incomplete because an event trigger was dropped or disabled.
 async fn warn_if_altered(
     parts: &PipelineParts,
     connection: &mut Connection,
-    wanted: &CaptureSpec,
     ddl: DdlCapture,
 ) -> Result<(), PgError> {
     let uses_triggers =
         ddl.is_published && !ddl.is_outdated && ddl.recorder != DdlRecorder::Extension;
-    let is_altered =
-        wanted.has_replicas && uses_triggers && are_triggers_altered(connection).await?;
+    let is_altered = uses_triggers && are_triggers_altered(connection).await?;
     let warning = is_altered.then(|| Diagnostic {
         code: DDL_ALTERED.code,
-        text: format!("{}, so replicas may lack some DDL", DDL_ALTERED.title),
+        text: format!("{}, so the stream may lack DDL or rows", DDL_ALTERED.title),
         next: DDL_ALTERED.next.replace(NAME, &parts.spec.source),
     });
     warnings::update(parts, &[DDL_ALTERED.code], Vec::from_iter(warning));

@@ -102,6 +102,9 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 /// comment.
 const VERSION: u32 = 22;
 
+/// The number of event triggers that `ddl/triggers.sql` creates.
+const TRIGGER_COUNT: usize = 9;
+
 /// The scripts that remove DDL capture. Each must run in its own transaction.
 pub static REMOVE: LazyLock<[String; 2]> = LazyLock::new(|| {
     [include_str!("ddl/stop.sql"), include_str!("ddl/remove.sql")].map(with_shared_blocks)
@@ -338,17 +341,21 @@ pub async fn trigger_setting_resets(connection: &mut Connection) -> Result<Vec<S
     }
 }
 
-/// Returns whether one of the event triggers is disabled, or may have been since its installation.
+/// Returns whether one of the event triggers is missing or disabled, or may have been disabled since its installation.
+/// Returns `false` if the database has none of the triggers.
 ///
 /// `ALTER EVENT TRIGGER` rewrites a trigger's catalog row, so its `xmin` then differs from that of its
 /// `pg_depend` row. There are two exceptions. After `REASSIGN OWNED`, the trigger and its function share an
 /// `xmin`. After a restore, the `pg_depend` rows have different `xmin` values.
 pub async fn are_triggers_altered(connection: &mut Connection) -> Result<bool, PgError> {
-    let sql = "SELECT (bool_or(evtenabled <> 'A') OR count(DISTINCT d.xmin::text) = 1 \
-          AND bool_or(e.xmin <> d.xmin AND e.xmin <> f.xmin)) IS TRUE \
+    let sql = format!(
+        "SELECT (bool_or(evtenabled <> 'A') OR count(*) BETWEEN 1 AND {TRIGGER_COUNT} - 1 \
+          OR count(DISTINCT d.xmin::text) = 1 AND bool_or(e.xmin <> d.xmin AND e.xmin <> f.xmin)) IS TRUE \
          FROM pg_event_trigger e JOIN pg_proc f ON f.oid = evtfoid JOIN pg_namespace n ON n.oid = pronamespace \
-         JOIN pg_depend d ON (classid, objid, deptype) = (e.tableoid, e.oid, 'n') WHERE nspname = 'pgcapture'";
-    connection.query_value(sql, &[]).await
+         JOIN pg_depend d ON (classid, objid, deptype) = (e.tableoid, e.oid, 'n') WHERE nspname = 'pgcapture' \
+         AND proname IN ('note_caller', 'before_ddl', 'record_ddl', 'watch_tables')"
+    );
+    connection.query_value(&sql, &[]).await
 }
 
 /// Returns the login roles whose `pg_dump` would fail once DDL capture is installed.

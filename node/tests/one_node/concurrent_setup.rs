@@ -1,5 +1,7 @@
 //! Adding and removing sources and DDL capture, beside migrations and beside each other.
 
+use std::collections::BTreeSet;
+
 use pgcapture_harness::{Harness, Result, Server, until};
 use rustix::process::Signal;
 
@@ -164,16 +166,28 @@ async fn required_ddl_capture_cannot_disappear_silently() -> Result<()> {
     assert_eq!(server.value(HAS_DDL_OBJECTS).await?, "f");
 
     node.run(ADD).await?;
-    server.sql(DROP).await?;
-    let until_warned = async |is_wanted: bool| {
-        node.until_source("shop", "the warning to change", |status| {
-            status.warnings.iter().any(|it| it.code == "PGC-S84") == is_wanted
+    let until_warnings = async |codes: &[&str]| {
+        node.until_source("shop", "the warnings to change", |status| {
+            let found = status.warnings.iter().map(|it| it.code.as_str());
+            found.collect::<BTreeSet<_>>() == codes.iter().copied().collect()
         })
         .await
     };
-    until_warned(true).await?;
+    // These triggers do not record statements, so DDL still counts as captured.
+    for damage in [
+        "DROP EVENT TRIGGER pgcapture_rewrite_tables",
+        "ALTER EVENT TRIGGER \"!pgcapture_end_tables\" DISABLE",
+    ] {
+        server.sql(damage).await?;
+        until_warnings(&["PGC-S87"]).await?;
+        node.run("source ddl install shop").await?;
+        until_warnings(&[]).await?;
+    }
+
+    server.sql(DROP).await?;
+    until_warnings(&["PGC-S84", "PGC-S87"]).await?;
     node.run("source ddl remove shop").await?;
-    until_warned(false).await.map(drop)
+    until_warnings(&[]).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

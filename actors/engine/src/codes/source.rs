@@ -69,7 +69,6 @@ pub const ALL: &[&ErrorCode] = &[
     &DETACH_UNFINISHED,
     &DDL_MISSING,
     &BACKUP_DENIED,
-    &DDL_ALTERED,
     &PARTITION_IDENTITY,
     &TABLES_UNCHECKED,
     &GENERATED_KEY,
@@ -434,8 +433,9 @@ pub const STALE_CACHE: ErrorCode = ErrorCode {
            it wrote afterwards cannot be corrected. Neither can the rows of another transaction that was open \
            during the change.",
     next: "Send the table's rows again: `pgcapture dump start NAME --table SCHEMA.TABLE`; check replicas with \
-           `pgcapture replica verify NAME`. Enable DDL capture, and commit after such a statement. `pgcapture source pause NAME` \
-           and `pgcapture source resume NAME` clear this warning.",
+           `pgcapture replica verify NAME`. Enable DDL capture, and commit after such a statement. Any restart of \
+           the source clears this warning, for example a node restart, or `pgcapture source pause NAME` and \
+           `pgcapture source resume NAME`. The warning remains in the node's log output.",
 };
 
 pub const OLD_ROW_DEFAULTS: ErrorCode = ErrorCode {
@@ -445,8 +445,8 @@ pub const OLD_ROW_DEFAULTS: ErrorCode = ErrorCode {
            the row was written. pgcapture restores the value with the plugin test_decoding on a temporary copy of \
            the slot. That failed, and is retried every minute. New rows are not affected.",
     next: "Install PostgreSQL's contrib modules and keep two of max_replication_slots free. Or run VACUUM FULL on \
-           the table, which stores the default in every row. `pgcapture source pause NAME` and \
-           `pgcapture source resume NAME` clear this warning.",
+           the table, which stores the default in every row. Any restart of the source clears this warning, for \
+           example a node restart, or `pgcapture source pause NAME` and `pgcapture source resume NAME`.",
 };
 
 pub const UNDECODABLE: ErrorCode = ErrorCode {
@@ -757,16 +757,6 @@ pub const TABLES_DROPPED: ErrorCode = ErrorCode {
            each consumer, resync each sink, and recopy them on each logical replica.",
 };
 
-pub const DDL_ALTERED: ErrorCode = ErrorCode {
-    code: "PGC-S87",
-    title: "pgcapture's event triggers were altered",
-    text: "ALTER EVENT TRIGGER has changed a trigger that records DDL. Statements that ran while the trigger \
-           was disabled are missing from the source's logical replicas. The warning stays until the triggers \
-           are installed again.",
-    next: "Run `pgcapture source ddl install NAME`. Then verify each replica, \
-           and run any missing DDL on it.",
-};
-
 pub const PARTITION_IDENTITY: ErrorCode = ErrorCode {
     code: "PGC-S88",
     title: "a partition's replica identity differs from its table's key",
@@ -785,7 +775,8 @@ pub const PGLOGICAL_LATE: ErrorCode = ErrorCode {
            read again. The plugin does not send the changes from before that moment.",
     next: "Send the table's rows: `pgcapture dump start NAME --table SCHEMA.TABLE`, and \
            `pgcapture sink resync NAME` for each sink. Create partitions before \
-           they get rows. `pgcapture source pause NAME` and `pgcapture source resume NAME` clear the warning.",
+           they get rows. Any restart of the source clears this warning, for example a node restart, or \
+           `pgcapture source pause NAME` and `pgcapture source resume NAME`.",
 };
 
 pub const GENERATED_KEY: ErrorCode = ErrorCode {

@@ -1,8 +1,8 @@
-//! Error codes `PGC-S…`: installing and removing DDL capture.
+//! Error codes `PGC-S…`: installing, monitoring and removing DDL capture.
 
 use super::ErrorCode;
 
-pub const ALL: &[&ErrorCode] = &[&SLOW_EVENT_TRIGGERS, &NOT_REMOVED];
+pub const ALL: &[&ErrorCode] = &[&SLOW_EVENT_TRIGGERS, &NOT_REMOVED, &DDL_ALTERED];
 
 pub const SLOW_EVENT_TRIGGERS: ErrorCode = ErrorCode {
     code: "PGC-S45",
@@ -21,4 +21,14 @@ pub const NOT_REMOVED: ErrorCode = ErrorCode {
            A running pg_dump is the usual cause, because it locks pgcapture's tables. The source stays \
            paused, so that the removal can be repeated.",
     next: "Remove the cause and run the command again. To leave the objects in the database, add --keep-slot.",
+};
+
+pub const DDL_ALTERED: ErrorCode = ErrorCode {
+    code: "PGC-S87",
+    title: "pgcapture's event triggers were altered",
+    text: "One of the event triggers of DDL capture was dropped, or ALTER EVENT TRIGGER has changed it. While a \
+           trigger is missing or disabled, the stream can lack DDL statements, the first rows of new tables, and \
+           the reports of tables that DDL has rewritten. The warning stays until the triggers are installed again.",
+    next: "Run `pgcapture source ddl install NAME`. Then verify each replica, and run any missing DDL on it. If \
+           tables were created or rewritten in the meantime, dump them to each consumer and resync each sink.",
 };
