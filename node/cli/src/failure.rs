@@ -137,7 +137,8 @@ impl Failure {
     }
 }
 
-fn is_disconnected(status: &Status) -> bool {
+/// Returns whether the connection to the node ended before the response.
+pub(crate) fn is_disconnected(status: &Status) -> bool {
     let cause = std::error::Error::source(status);
     status.code() == Code::Unknown
         && cause.is_some_and(<dyn std::error::Error>::is::<tonic::transport::Error>)

@@ -22,6 +22,7 @@ use super::{
 use crate::{
     Failure, Global, address,
     connect::{self, Authorised},
+    failure::is_disconnected,
     show::{check::Checks, output, plain::plain},
 };
 
@@ -209,7 +210,7 @@ pub(crate) async fn add(
     let name = definition.map_or_else(String::new, |it| it.name.clone());
     let mut waits_for = Vec::new();
     let added = {
-        let watched = report_blockers(global, client.clone(), name, &mut waits_for);
+        let watched = report_blockers(global, client.clone(), name.clone(), &mut waits_for);
         tokio::select! {
             added = client.add_source(request) => added,
             never = watched => match never {},
@@ -231,6 +232,12 @@ pub(crate) async fn add(
                 let text = format!("timed out and rolled back: {}", problem.title);
                 Failure::new(6, problem, text)
             }
+            // A node that was killed has not dropped the objects that it had created.
+            _ if is_disconnected(&status) => Failure::from(status).next(format!(
+                "the replication slot, the publications and DDL capture may remain in the database, even if the \
+                 source was not added, and the slot retains WAL. When the node is back, repeat this command. If you \
+                 do not want the source, then run `pgcapture source rm {name} --yes`"
+            )),
             _ => status.into(),
         }
     })
