@@ -304,6 +304,23 @@ impl Counter {
     }
 }
 
+fn short_transaction_ids(source: &Inventory) -> Option<Obstacle> {
+    let names = source.names(Topic::ShortTransactionIds);
+    (!names.is_empty()).then(|| Obstacle {
+        error_code: &codes::DIFFERS,
+        text: format!(
+            "columns that store 32-bit transaction IDs (xid), which identify different transactions on the other server: {}",
+            listed(&names)
+        ),
+        is_error: false,
+        next: Some(
+            "make sure that the application does not compare the stored values with transaction IDs of the other \
+             server; raising that server's epoch does not help, because an xid has no epoch"
+                .to_owned(),
+        ),
+    })
+}
+
 /// Compares the source with the database that would replace it. With `is_partial`, data that would
 /// not be migrated is a warning instead of an error.
 #[must_use]
@@ -351,8 +368,6 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         (differs, "roles whose DDL would halt the replication, unless you grant them to pgcapture's role on both servers",
             source.unassumable_authors(other)),
         (differs, "columns that store OIDs, which differ in the other database", source.names(Topic::OidColumns)),
-        (differs, "columns that store 32-bit transaction IDs (xid), which identify different transactions on the other server",
-            source.names(Topic::ShortTransactionIds)),
         (differs, "login triggers; disable those that write until the upgrade is finished, or logins to the read-only database fail",
             source.names(Topic::LoginTriggers)),
         (differs, "generated columns that are computed again, with the current version of their functions", source.names(Topic::Recomputed)),
@@ -374,7 +389,10 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         next: None,
     });
     let counters = COUNTERS.iter().filter_map(|it| it.obstacle(source, other));
-    obstacles.chain(counters).collect()
+    obstacles
+        .chain(short_transaction_ids(source))
+        .chain(counters)
+        .collect()
 }
 
 /// Lists the first few names and counts the rest.
@@ -452,6 +470,14 @@ mod tests {
             assert!(found.text.ends_with(names), "{found:?}");
             assert!(found.next.is_some_and(|it| it.contains(advice)), "{advice}");
         }
+    }
+
+    #[test]
+    fn an_xid_column_has_its_own_advice() {
+        let mut source = Inventory::default();
+        source.add(Topic::ShortTransactionIds, "shop.outbox.at", "");
+        let found = obstacles(&source, &Inventory::default(), false).remove(0);
+        assert!(found.next.is_some_and(|it| it.contains("has no epoch")));
     }
 
     #[test]
