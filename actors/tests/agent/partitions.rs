@@ -12,7 +12,7 @@ use pgcapture_actors::{
 use pgcapture_engine::{
     cluster::Gap, slot::reader_choice::ReaderMode, tables::coverage::TableSpec,
 };
-use pgcapture_harness::{Server, ServerSetup, Session};
+use pgcapture_harness::{Server, ServerSetup, Session, until};
 use pgcapture_proto::pgcapture::{Field, field::Value};
 
 use super::world::Harness;
@@ -330,6 +330,41 @@ fn a_backlog_with_a_transaction_that_is_open_during_a_rename_causes_a_warning() 
     });
 }
 
+/// Waits for the second report of a table, which follows when the writers that overlapped the first have ended.
+async fn until_reported_again(harness: &Harness) {
+    let reports = async || {
+        let entries = harness.entries().await;
+        let texts = entries
+            .iter()
+            .map(|(_, _, bytes)| String::from_utf8_lossy(bytes));
+        match texts
+            .filter(|it| it.contains("pgcapture.table_stale"))
+            .count()
+        {
+            2 => Ok(()),
+            count => Err(format!("{count} reports")),
+        }
+    };
+    until("the second report", reports).await.unwrap();
+}
+
+#[test]
+fn a_table_that_joins_while_a_writer_is_open_is_reported_again() {
+    on_node_runtime(async {
+        let tables = format!("{TABLES}; ALTER PUBLICATION p DROP TABLE events");
+        let harness = start_harness(Server::setup(), &tables, true).await;
+        let agent = start_watching(&harness).await;
+        let writer = open_writer(&harness).await;
+        harness.write("ALTER PUBLICATION p ADD TABLE events").await;
+        harness.sql("SELECT pgcapture.maintain('p', false)").await;
+        let noted = "SELECT count(*) FROM pgcapture.ddl_state WHERE kind = 'writer'";
+        assert_eq!(harness.server.value(noted).await.unwrap(), "1");
+        writer.sql("COMMIT").await.unwrap();
+        until_reported_again(&harness).await;
+        agent.drain().await;
+    });
+}
+
 async fn moves_during_a_transaction(setup: ServerSetup, captures_ddl: bool) {
     let tables = format!("{TABLES}; ALTER PUBLICATION p SET TABLES IN SCHEMA app");
     let harness = start_harness(setup, &tables, captures_ddl).await;
@@ -341,12 +376,16 @@ async fn moves_during_a_transaction(setup: ServerSetup, captures_ddl: bool) {
         harness.caught_up().await;
     }
     writer.sql("COMMIT").await.unwrap();
-    if !captures_ddl {
+    if captures_ddl {
+        // This row precedes any reconnect by the node's poll.
+        harness.write("INSERT INTO app.events VALUES (3)").await;
+        until_reported_again(&harness).await;
+    } else {
         let is_late = |it: &Diagnostic| it.text.ends_with("that wrote to it was open");
         watch_for(agent.status(), |it| it.warnings.iter().any(is_late)).await;
         harness.caught_up().await;
+        harness.write("INSERT INTO app.events VALUES (3)").await;
     }
-    harness.write("INSERT INTO app.events VALUES (3)").await;
     assert_eq!(inserted(&harness).await, "app.events:3");
     let leftovers = "SELECT (SELECT count(*) FROM pg_publication WHERE pubname ~ 'refresh') \
         + (SELECT count(*) FROM pg_namespace WHERE nspname ~ 'refresh')";

@@ -64,7 +64,7 @@ const TABLES: &str = "\
 
 /// The catalogs that determine which tables are captured, who owns them, and whether the event triggers
 /// fire. Temporary tables are excluded because they change constantly and are never captured.
-const CATALOGS: [&str; 12] = [
+const CATALOGS: [&str; 13] = [
     "pg_class WHERE relkind IN ('r', 'p', 'f') AND relpersistence <> 't'",
     "pg_constraint WHERE contype = 'p' AND connamespace NOT IN \
      (SELECT oid FROM pg_namespace WHERE nspname LIKE 'pg\\_temp\\_%')",
@@ -75,8 +75,9 @@ const CATALOGS: [&str; 12] = [
     "pg_publication_rel",
     "pg_publication_namespace",
     "pg_event_trigger",
-    // After the rename of a label, the event triggers may have left tables to report again.
+    // After a change of an enum or a composite type, the event triggers may have left tables to report again.
     "pg_enum",
+    "pg_attribute WHERE attrelid = ANY (ARRAY(SELECT oid FROM pg_class WHERE relkind = 'c'))",
     "pg_db_role_setting WHERE setconfig::text LIKE '%event_triggers=%'",
     // Replicas must follow REASSIGN OWNED, which fires no event trigger and may change no table.
     "pg_shdepend WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database()) \

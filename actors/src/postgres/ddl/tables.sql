@@ -273,10 +273,13 @@ BEGIN
     END IF;
     holding := ARRAY(SELECT prpubid FROM pg_publication_rel WHERE prrelid = ANY (pgcapture.with_ancestors(id))
         AND pgcapture.is_our_publication(prpubid));
-    -- The old rows of a partition are sent as if it had the identity of its root.
+    -- The old rows of a partition are sent as if it had the identity of its root. A partition therefore keeps our FULL
+    -- under a parent without a key, also after the application has set FULL on that parent itself.
     follows_parent := found_table.relispartition AND EXISTS (
-        SELECT FROM pg_partition_ancestors(id) JOIN pgcapture.ddl_state ON kind = 'identity' AND relation = relid
-        JOIN pg_class c ON c.oid = relid WHERE relid <> id AND relreplident = 'f');
+        SELECT FROM pg_partition_ancestors(id) JOIN pg_class c ON c.oid = relid WHERE relid <> id AND relreplident = 'f'
+        AND (EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'identity' AND relation = relid)
+            OR found_table.setting = 'f' AND holding <> '{}'
+            AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = relid AND indisprimary)));
     IF found_table.setting = 'f' THEN
         SELECT value INTO former FROM pgcapture.ddl_state WHERE kind = 'identity' AND relation = id;
     END IF;
@@ -472,7 +475,7 @@ BEGIN
         PERFORM pgcapture.tell_of_table('table_stale', id, ''::text);
         ids := ids || id;
     END LOOP;
-    PERFORM pgcapture.note_writers(ids) WHERE ids IS NOT NULL;
+    PERFORM pgcapture.note_writers(ids, ''::text);
 END
 $function$;
 
@@ -699,12 +702,13 @@ BEGIN
         END IF;
     ELSIF TG_TAG = 'ALTER PUBLICATION' THEN
         -- Another transaction may be writing to a table that is not new. A table that comes from a spare lacks nothing.
-        PERFORM pgcapture.report_stale(prrelid, pubname::text) FROM pg_event_trigger_ddl_commands()
+        PERFORM pgcapture.report_joined(array_agg(prrelid), pubname::text) FROM pg_event_trigger_ddl_commands()
         JOIN pg_publication_rel r ON classid = r.tableoid AND objid = r.oid
         JOIN pg_publication p ON p.oid = pgcapture.main_publication(prpubid) JOIN pg_class c ON c.oid = prrelid
         WHERE (relhassubclass OR pg_relation_size(prrelid) > 0 OR NOT pgcapture.is_new_table(prrelid))
         AND NOT EXISTS (SELECT FROM pg_publication_rel other
-            WHERE other.prrelid = r.prrelid AND other.oid <> r.oid AND pgcapture.main_publication(other.prpubid) = p.oid);
+            WHERE other.prrelid = r.prrelid AND other.oid <> r.oid AND pgcapture.main_publication(other.prpubid) = p.oid)
+        GROUP BY pubname;
         PERFORM pgcapture.check_operations(objid) FROM pg_event_trigger_ddl_commands()
         WHERE classid = 'pg_publication'::regclass AND objid = ANY (pgcapture.source_publications());
         PERFORM pgcapture.report_schema_members(NULL::oid);

@@ -400,6 +400,11 @@ async fn a_transaction_keeps_its_outcome_when_a_later_one_commits_first_on_each_
     }
     assert_eq!(pair.replica.value("SELECT m FROM moods").await?, "fine");
 
+    // The table is reported a second time, and that copy would wait for the next open transaction.
+    let writers = "SELECT count(*) FROM pgcapture.ddl_state WHERE kind = 'writer'";
+    source.until(writers, "0").await?;
+    pair.until_applied().await?;
+
     // The row arrives with a label that the replica accepts, but that now has another meaning.
     slow.sql("BEGIN; INSERT INTO moods VALUES (2, 'fine')")
         .await?;

@@ -110,3 +110,14 @@ async fn a_stale_partition_hides_no_conflict_in_another_partition() -> Result<()
     server.sql("UPDATE t SET v = 1 WHERE id = 10").await?;
     pair.until("halted", "id=10").await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_with_a_key_keeps_whole_old_rows_under_a_root_without_one() -> Result<()> {
+    let pair = Pair::of(SCHEMA, "").await?;
+    pair.follow("--whole-schema").await?;
+    let statements = "ALTER TABLE t DROP CONSTRAINT t_pkey; ALTER TABLE t1 ADD PRIMARY KEY (id); \
+         ALTER TABLE t REPLICA IDENTITY FULL; UPDATE t SET v = 1; DELETE FROM t WHERE id = 10";
+    pair.harness.server.sql(statements).await?;
+    pair.until_applied().await?;
+    pair.until_equal().await
+}
