@@ -38,6 +38,10 @@ use super::{
 /// Timeout for the next backlog entry. A broker that has an entry sends it within milliseconds.
 const BACKLOG_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Timeout for the first entry of a backlog that the broker reports as not empty. Without that entry, the
+/// subscription's position is unknown, and its consumer receives every retained message again.
+const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// The broker's default limit on unacknowledged messages per subscription
 /// (`maxUnackedMessagesPerSubscription`). No message can be acknowledged after this many
 /// unacknowledged ones.
@@ -108,7 +112,11 @@ async fn read_unacked(
     let (mut entries, mut messages) = (0, 0);
     let (mut before, mut has_done): (Option<EntryId>, _) = (None, false);
     while messages <= UNACKED_MAX && !taken.is_full() {
-        let Ok(found) = timeout(BACKLOG_READ_TIMEOUT, backlog.cursor.next_or_chunk()).await else {
+        let limit = match entries == 0 && backlog.entries > 0 {
+            true => FIRST_READ_TIMEOUT,
+            false => BACKLOG_READ_TIMEOUT,
+        };
+        let Ok(found) = timeout(limit, backlog.cursor.next_or_chunk()).await else {
             // A timeout alone may only mean that the broker is slow, so also check its backlog
             // count.
             return Ok(entries >= backlog.entries);
