@@ -6,7 +6,10 @@
 use std::{
     fmt,
     pin::pin,
-    sync::{Mutex, PoisonError},
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -83,6 +86,8 @@ pub(super) struct Clients {
     pids: Vec<String>,
     /// For each session, the roles that were dropped since its last `BEGIN`.
     dropped_roles: Mutex<[Vec<String>; SESSIONS]>,
+    /// Whether a message has created an event trigger. Its effect on an open transaction depends on that session's caches.
+    has_event_trigger: AtomicBool,
     /// Connected to another database, so that the switchover's write fence does not terminate it.
     observer: Session,
 }
@@ -99,6 +104,7 @@ impl Clients {
             sessions,
             pids,
             dropped_roles: Mutex::default(),
+            has_event_trigger: AtomicBool::default(),
             observer: server.session("postgres").await?,
         })
     }
@@ -137,7 +143,12 @@ impl Clients {
             self.pids.join(", ")
         );
         let client = &self.session(message.session)?.client;
-        if self.track_roles(message) || message.sql.contains("REASSIGN OWNED") {
+        let creates_trigger = message.sql.contains("CREATE EVENT TRIGGER");
+        let has_trigger = self
+            .has_event_trigger
+            .fetch_or(creates_trigger, Ordering::Relaxed);
+        let fires_trigger = has_trigger && message.sql.contains("CREATE TABLE");
+        if self.track_roles(message) || message.sql.contains("REASSIGN OWNED") || fires_trigger {
             match client.batch_execute(REFRESH_CACHES).await {
                 Err(error) if error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION) => {}
                 result => result.context("refresh the session's caches")?,
