@@ -129,6 +129,7 @@ fn capitalized(line: &str) -> String {
             (_, "--table") => "SCHEMA.TABLE",
             (_, "--slot" | "--publication") => "NEW",
             (_, "--dir") => "DIR",
+            (_, "--timeout") => "60s",
             (_, "--consumer") => "NAME",
             ("consumer" | "lag", _) => "URI",
             ("dump", _) => "ID",
