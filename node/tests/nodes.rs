@@ -52,6 +52,7 @@ mod one_node {
     mod doctor;
     mod dump_limits;
     mod dump_marks;
+    mod dump_older_writers;
     mod dump_output;
     mod dump_partitions;
     mod dumps;

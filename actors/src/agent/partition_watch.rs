@@ -4,6 +4,9 @@
 //! With DDL capture, the slot reader has already reconnected at the exact position
 //! ([`pgcapture_engine::decode::cache_guard`]). Only rows written by the attaching transaction itself can
 //! then be missing.
+//!
+//! A partitioned table that has moved into a published schema needs a second reconnect, after its writers have ended
+//! ([`MovedTable`]).
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -28,7 +31,9 @@ use super::{
     status::{AgentState, AgentStatus, raise_warning},
 };
 use crate::postgres::{
-    Connection, PgError, catalog, ddl::DdlRecorder, read_guard::has_planned_code,
+    Connection, PgError, catalog,
+    ddl::{DdlRecorder, can_invalidate_pgoutput},
+    read_guard::has_planned_code,
 };
 
 /// Partitions that could not be examined within this time count as affected.
@@ -75,15 +80,16 @@ impl PartitionWatch {
             self.stale_before.send_replace(end);
         }
         moved.retain(|old| changes.moved.iter().all(|new| new.oid != old.oid));
-        moved.append(&mut changes.moved);
-        for table in &mut moved {
-            table.observe_writers(catalog::open_writers(connection, table.oid).await?);
+        let is_invalidated =
+            !changes.moved.is_empty() && invalidates_at_move(connection, recorder).await?;
+        for mut table in changes.moved.drain(..) {
+            table.is_invalidated = is_invalidated;
+            moved.push(table);
         }
-        // The event triggers invalidate the cache at the move. Only the minor versions that the WAL reader supports
-        // pass that on to open transactions.
-        let is_cured =
-            recorder == DdlRecorder::Triggers && Format::of(connection.server_version()).is_some();
-        settled.retain(|table| table.had_writers && !is_cured);
+        for table in &mut moved {
+            table.observe_writers(catalog::open_writers(connection, &[table.oid]).await?);
+        }
+        settled.retain(|table| table.may_lack_rows(!has_ddl));
         let wal_reader = wal_reader(&status.borrow());
         if wal_reader.is_some() && last.as_ref().is_some_and(|it| it.wal_reader == wal_reader) {
             changes.objects.clear();
@@ -101,7 +107,7 @@ impl PartitionWatch {
         }
         let late = |it: &MovedTable| {
             format!(
-                "{} was altered while a transaction that wrote to it was open",
+                "{} was altered, possibly while a transaction that wrote to it was open",
                 it.name
             )
         };
@@ -117,6 +123,17 @@ impl PartitionWatch {
         });
         Ok(is_done)
     }
+}
+
+/// Returns whether the event triggers invalidate pgoutput's cache at a move. Only the minor versions that the WAL reader
+/// supports pass that on to open transactions.
+async fn invalidates_at_move(
+    connection: &mut Connection,
+    recorder: DdlRecorder,
+) -> Result<bool, PgError> {
+    Ok(recorder == DdlRecorder::Triggers
+        && Format::of(connection.server_version()).is_some()
+        && can_invalidate_pgoutput(connection).await?)
 }
 
 fn warning(end: Lsn, mut affected: Vec<String>) -> String {

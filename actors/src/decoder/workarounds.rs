@@ -158,33 +158,35 @@ impl SlotReader {
     }
 
     /// Fails with [`AgentError::StaleCache`] unless the catalog shows that the transaction which ends at `at` has left
-    /// the cache intact. Warns if the transaction's own rows have an outdated name.
+    /// the cache intact. Warns if the transaction's own rows may have an outdated name.
     async fn check_suspects(&mut self, at: Lsn) -> Result<(), AgentError> {
         let suspects = self.guard.take_suspects();
         let lookup = async {
             let mut control = Connection::connect(&self.config, Replication::Off).await?;
             catalog::altered_suspects(&mut control, &self.spec.slot, &suspects).await
         };
-        let source = &self.spec.source;
-        match timeout(SUSPECTS_TIMEOUT, lookup).await {
+        let unchecked = |cause: String| {
+            vec![format!(
+                "the rows of the transaction that ends at {at} have an old table name if it was open during a rename; \
+                 this could not be checked: {cause}"
+            )]
+        };
+        let renamed = |(sent, current): (String, String)| {
+            format!(
+                "the transaction that ends at {at} may have been open while {sent} became {current}; \
+                 its rows have the old name"
+            )
+        };
+        let warnings = match timeout(SUSPECTS_TIMEOUT, lookup).await {
             Ok(Ok(altered)) if altered.is_empty() => return Ok(()),
             Ok(Ok(altered)) => {
-                let renamed = altered.into_iter().filter_map(|it| it.renamed);
-                for (sent, current) in renamed {
-                    let text = format!(
-                        "the transaction that ends at {at} may have been open while {sent} became {current}; \
-                         its rows have the old name"
-                    );
-                    raise_warning(source, &self.status, &codes::STALE_CACHE, text);
-                }
+                Vec::from_iter(altered.into_iter().filter_map(|it| it.renamed.map(renamed)))
             }
-            Ok(Err(error)) => {
-                info!(source, %error, "cannot check whether pgoutput's cache is stale");
-            }
-            Err(_) => info!(
-                source,
-                "the check whether pgoutput's cache is stale timed out"
-            ),
+            Ok(Err(error)) => unchecked(error.to_string()),
+            Err(_) => unchecked(format!("no response within {SUSPECTS_TIMEOUT:?}")),
+        };
+        for text in warnings {
+            raise_warning(&self.spec.source, &self.status, &codes::STALE_CACHE, text);
         }
         self.guard.confirm_restart(at);
         Err(AgentError::StaleCache(at))

@@ -11,7 +11,7 @@ use std::{
 
 use async_trait::async_trait;
 use pgcapture_engine::{
-    cluster::{self, TableLayout},
+    cluster::{self, ReplicaKind, TableLayout},
     codes,
     dump::ReplicaFacts,
     lsn::Lsn,
@@ -26,10 +26,11 @@ use super::{
 use crate::{
     memory::RangeQuota,
     postgres::{
-        Config,
+        Config, Connection, PgError, Replication,
+        catalog::OpenTransaction,
         dump::{
-            self as postgres, AppliedLog, RangeReader, RangeRequest, ReadLimits, ReplicaOptions,
-            SourceHeaps,
+            self as postgres, AppliedLog, OlderWriters, RangeReader, RangeRequest, ReadLimits,
+            ReplicaOptions, SourceHeaps,
         },
     },
 };
@@ -39,6 +40,10 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often a dump source that lacks a heap is queried again.
 const REPLAN_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long a plan waits for a standby to replay the rows of older writers, and how often it checks.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(2);
+const REPLAY_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Resolves the connection settings of a dump source, including the secret that its definition
 /// refers to.
@@ -156,21 +161,96 @@ impl PostgresReader {
         Ok(replica)
     }
 
-    async fn source_heaps(&self, target: &ReadTarget, tables: &[String]) -> Option<SourceHeaps> {
+    /// Returns `None` if the source cannot be queried.
+    async fn query_source(
+        &self,
+        target: &ReadTarget,
+        tables: &[String],
+    ) -> Option<(SourceHeaps, OlderWriters)> {
         let config = self.configs.upstream(target)?;
-        let read = SourceHeaps::read(&config, &target.source.publication, tables);
-        let cause = match timeout(SOURCE_TIMEOUT, read).await {
-            Ok(Ok(heaps)) => return Some(heaps),
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no response within {SOURCE_TIMEOUT:?}"),
+        let source = &target.source;
+        let answers = async {
+            let (mut connection, heaps) = within(SOURCE_TIMEOUT, async {
+                let mut connection = Connection::connect(&config, Replication::Off).await?;
+                let heaps = SourceHeaps::read(&mut connection, &source.publication, tables).await?;
+                Ok((connection, heaps))
+            })
+            .await?;
+            // A follower copies such a table itself, and serves no range until then.
+            if target.replica.is_logical() {
+                return Ok((heaps, OlderWriters::Impossible));
+            }
+            let oids = Vec::from_iter(heaps.heaps.iter().map(|it| it.oid));
+            let wait =
+                OlderWriters::wait(&mut connection, &source.slot, &source.publication, &oids);
+            let writers = within(OlderWriters::TIMEOUT + SOURCE_TIMEOUT, wait).await?;
+            Ok((heaps, writers))
         };
-        let source = &target.source.name;
-        tracing::warn!(
-            source,
-            cause,
-            "cannot check that a dump source has the source's latest tables"
-        );
-        None
+        let warn = |cause: &String| {
+            tracing::warn!(
+                source = source.name,
+                cause,
+                "cannot check that a dump source has the source's latest tables and rows"
+            );
+        };
+        answers.await.inspect_err(warn).ok()
+    }
+
+    /// Resolves tables once the dump source has all of `heaps`.
+    async fn resolve_with_heaps(
+        &self,
+        target: &ReadTarget,
+        tables: &[String],
+        heaps: &SourceHeaps,
+    ) -> Result<ResolvedTables, DumpError> {
+        let deadline = Instant::now() + self.limits.catch_up_timeout;
+        let wanted = self.configs.history(&target.source.name).position(heaps.at);
+        loop {
+            let found = self.resolve_tables(target, tables).await?;
+            let replica = target
+                .replica
+                .is_logical()
+                .then_some(target.replica.name.as_str());
+            let missing = found
+                .lookup(replica)
+                .first_missing(&heaps.heaps)
+                .map(|it| &it.name);
+            // A logical replica that has caught up may still be partitioned differently. A standby's position
+            // proves nothing, because it includes WAL that has not been replayed.
+            let has_caught_up = target.replica.is_logical()
+                && found.tables.iter().any(|it| it.layout.planned_at >= wanted);
+            let Some(missing) = missing.filter(|_| found.problems.is_empty() && !has_caught_up)
+            else {
+                return Ok(found);
+            };
+            if Instant::now() >= deadline {
+                return Err(DumpError {
+                    error_code: &codes::dump_source::REPLICA_LAGGING,
+                    message: format!("it lags behind the source, and does not have {missing} yet"),
+                    retry_policy: RangeRetryPolicy::Retry,
+                });
+            }
+            if let Some(applied) = &self.replica(target)?.options().applied {
+                applied.request_progress(wanted);
+            }
+            sleep(REPLAN_INTERVAL).await;
+        }
+    }
+
+    /// Waits briefly for a standby to replay the WAL before `lsn`, and returns whether it has.
+    async fn has_replayed(&self, target: &ReadTarget, lsn: Lsn) -> Result<bool, DumpError> {
+        if target.replica.kind == ReplicaKind::Source {
+            return Ok(true);
+        }
+        let (replica, deadline) = (self.replica(target)?, Instant::now() + REPLAY_TIMEOUT);
+        loop {
+            let health = replica.health().await.map_err(DumpError::from);
+            let health = health.inspect_err(|error| self.forget(target, error))?;
+            if health.replayed >= lsn || Instant::now() >= deadline {
+                return Ok(health.replayed >= lsn);
+            }
+            sleep(REPLAY_INTERVAL).await;
+        }
     }
 
     /// Drops the pool of an unreachable dump source, so that the next attempt reads the secret
@@ -179,6 +259,27 @@ impl PostgresReader {
         if error.error_code.code == codes::dump_source::REPLICA_UNREACHABLE.code {
             self.release(&target.replica.name);
         }
+    }
+}
+
+async fn within<T>(
+    limit: Duration,
+    query: impl Future<Output = Result<T, PgError>>,
+) -> Result<T, String> {
+    match timeout(limit, query).await {
+        Ok(answer) => answer.map_err(|error| error.to_string()),
+        Err(_) => Err(format!("no response within {limit:?}")),
+    }
+}
+
+fn older_writer_error(writer: &OpenTransaction) -> DumpError {
+    DumpError {
+        error_code: &codes::dump_source::OLDER_WRITER,
+        message: format!(
+            "{writer} has been writing to a requested table, possibly since before the table was captured or one \
+             of its types changed"
+        ),
+        retry_policy: RangeRetryPolicy::Retry,
     }
 }
 
@@ -229,41 +330,26 @@ impl RowReader for PostgresReader {
         target: &ReadTarget,
         tables: &[String],
     ) -> Result<ResolvedTables, DumpError> {
-        let Some(heaps) = self.source_heaps(target, tables).await else {
+        let Some((heaps, writers)) = self.query_source(target, tables).await else {
             return self.resolve_tables(target, tables).await;
         };
-        let deadline = Instant::now() + self.limits.catch_up_timeout;
-        let wanted = self.configs.history(&target.source.name).position(heaps.at);
-        loop {
-            let found = self.resolve_tables(target, tables).await?;
-            let replica = target
-                .replica
-                .is_logical()
-                .then_some(target.replica.name.as_str());
-            let missing = found
-                .lookup(replica)
-                .first_missing(&heaps.heaps)
-                .map(|it| &it.name);
-            // A logical replica that has caught up may still be partitioned differently. A standby's position
-            // proves nothing, because it includes WAL that has not been replayed.
-            let has_caught_up = target.replica.is_logical()
-                && found.tables.iter().any(|it| it.layout.planned_at >= wanted);
-            let Some(missing) = missing.filter(|_| found.problems.is_empty() && !has_caught_up)
-            else {
-                return Ok(found);
-            };
-            if Instant::now() >= deadline {
-                return Err(DumpError {
-                    error_code: &codes::dump_source::REPLICA_LAGGING,
-                    message: format!("it lags behind the source, and does not have {missing} yet"),
-                    retry_policy: RangeRetryPolicy::Retry,
-                });
+        let mut unreplayed = None;
+        match writers {
+            OlderWriters::Open(writer) => return Err(older_writer_error(&writer)),
+            OlderWriters::EndedBefore(lsn) if !self.has_replayed(target, lsn).await? => {
+                unreplayed = Some(to_position(self.history(target).as_ref(), lsn));
             }
-            if let Some(applied) = &self.replica(target)?.options().applied {
-                applied.request_progress(wanted);
-            }
-            sleep(REPLAN_INTERVAL).await;
+            OlderWriters::EndedBefore(_) | OlderWriters::Impossible => {}
         }
+        let mut found = self.resolve_with_heaps(target, tables, &heaps).await?;
+        if let Some(position) = unreplayed {
+            // The ranges wait for the older writers' rows, and the sweep finds those beyond the planned pages.
+            for table in &mut found.tables {
+                table.layout.planned_at = table.layout.planned_at.max(position);
+                table.needs_sweep = true;
+            }
+        }
+        Ok(found)
     }
 
     async fn open(&self, target: &ReadTarget, order: &RangeSpec) -> Result<OpenedRows, DumpError> {

@@ -36,10 +36,11 @@ pub trait RowReader: Debug + Send + Sync {
     ) -> Result<ResolvedTables, DumpError>;
 
     /// Like [`Self::resolve_tables`], but waits if the dump source still lacks a table or a partition that the source has.
+    /// Also waits for the open transactions whose rows the stream may omit.
     ///
     /// # Errors
     ///
-    /// Also [`DumpError`] if the dump source does not catch up within the reader's limits.
+    /// Also [`DumpError`] if the dump source does not catch up, or such a transaction does not end, within the reader's limits.
     async fn resolve_current_tables(
         &self,
         target: &ReadTarget,

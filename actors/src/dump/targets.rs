@@ -75,6 +75,10 @@ pub(super) async fn resolve_tables(
     for target in targets {
         match hub.reader.resolve_current_tables(target, names).await {
             Ok(found) => return Ok(found),
+            // Another dump source would wait for the same transaction.
+            Err(error) if error.error_code.code == codes::dump_source::OLDER_WRITER.code => {
+                return Err(error);
+            }
             Err(error) => {
                 let replica = &target.replica.name;
                 tracing::warn!(replica, %error, code = error.error_code.code, "cannot query a replica");

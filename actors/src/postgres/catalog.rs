@@ -66,6 +66,6 @@ pub use self::{
     types::{TypeLayout, columns_without_binary, object_names, user_types},
     waits::{
         LongTransaction, OldestTransaction, OpenTransaction, WriteBarrier, long_transactions,
-        slot_waits_for,
+        open_transaction, slot_waits_for,
     },
 };

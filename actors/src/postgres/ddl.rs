@@ -100,7 +100,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 22;
+const VERSION: u32 = 23;
 
 /// The number of event triggers that `ddl/triggers.sql` creates.
 const TRIGGER_COUNT: usize = 9;
@@ -339,6 +339,18 @@ pub async fn trigger_setting_resets(connection: &mut Connection) -> Result<Vec<S
         ..170_000 => Ok(Vec::new()),
         _ => connection.query_column(sql, &[]).await,
     }
+}
+
+/// Returns whether `pgcapture.invalidate_pgoutput()` can be relied on. Its statement needs the privilege `CREATE` on the
+/// database, and an event trigger of the application that sees the statement can reject it.
+pub async fn can_invalidate_pgoutput(connection: &mut Connection) -> Result<bool, PgError> {
+    let sql = "SELECT EXISTS (SELECT FROM pg_proc f JOIN pg_namespace n ON n.oid = pronamespace \
+         JOIN pg_roles owner ON owner.oid = proowner \
+         WHERE nspname = 'pgcapture' AND proname = 'invalidate_pgoutput' \
+         AND has_database_privilege(proowner, current_database(), 'CREATE') \
+         AND NOT EXISTS (SELECT FROM pg_event_trigger JOIN pg_proc other ON other.oid = evtfoid \
+           WHERE other.pronamespace <> n.oid AND (evtenabled IN ('A', 'R') OR evtenabled = 'O' AND NOT rolsuper)))";
+    connection.query_value(sql, &[]).await
 }
 
 /// Returns whether one of the event triggers is missing or disabled, or may have been disabled since its installation.

@@ -2,7 +2,7 @@
 //! Contains all SQL for dumps.
 //!
 //! `options` defines what to read and from where. `replica` checks the dump source's health. `plan`
-//! lists the tables. `range` reads one range in a snapshot with a known position. That snapshot
+//! lists the tables, after `older_writers` has waited for rows that the stream omits. `range` reads one range in a snapshot with a known position. That snapshot
 //! comes from `position` on a standby, `slot_snapshot` on the source, and `logical_snapshot` with
 //! `applied` on a logical replica. `facts` makes the columns match those of the change stream.
 //!
@@ -26,6 +26,7 @@ mod candidates;
 mod error;
 mod facts;
 mod logical_snapshot;
+mod older_writers;
 mod options;
 mod plan;
 mod position;
@@ -41,6 +42,7 @@ pub use self::{
     applied::{AppliedLog, PublishedTables, applied_position},
     candidates::SourceHeaps,
     error::ReadError,
+    older_writers::OlderWriters,
     options::{
         CATCH_UP_TIMEOUT, IDLE_TIMEOUT, IDLE_TRANSACTION_TIMEOUT, LOCK_TIMEOUT, RangeRequest,
         ReadLimits, ReplicaKind, ReplicaOptions, SNAPSHOT_TIMEOUT,

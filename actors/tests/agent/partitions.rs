@@ -12,7 +12,7 @@ use pgcapture_actors::{
 use pgcapture_engine::{
     cluster::Gap, slot::reader_choice::ReaderMode, tables::coverage::TableSpec,
 };
-use pgcapture_harness::{Server, ServerSetup, Session, until};
+use pgcapture_harness::{Server, ServerSetup, Session};
 use pgcapture_proto::pgcapture::{Field, field::Value};
 
 use super::world::Harness;
@@ -330,41 +330,6 @@ fn a_backlog_with_a_transaction_that_is_open_during_a_rename_causes_a_warning() 
     });
 }
 
-/// Waits for the second report of a table, which follows when the writers that overlapped the first have ended.
-async fn until_reported_again(harness: &Harness) {
-    let reports = async || {
-        let entries = harness.entries().await;
-        let texts = entries
-            .iter()
-            .map(|(_, _, bytes)| String::from_utf8_lossy(bytes));
-        match texts
-            .filter(|it| it.contains("pgcapture.table_stale"))
-            .count()
-        {
-            2 => Ok(()),
-            count => Err(format!("{count} reports")),
-        }
-    };
-    until("the second report", reports).await.unwrap();
-}
-
-#[test]
-fn a_table_that_joins_while_a_writer_is_open_is_reported_again() {
-    on_node_runtime(async {
-        let tables = format!("{TABLES}; ALTER PUBLICATION p DROP TABLE events");
-        let harness = start_harness(Server::setup(), &tables, true).await;
-        let agent = start_watching(&harness).await;
-        let writer = open_writer(&harness).await;
-        harness.write("ALTER PUBLICATION p ADD TABLE events").await;
-        harness.sql("SELECT pgcapture.maintain('p', false)").await;
-        let noted = "SELECT count(*) FROM pgcapture.ddl_state WHERE kind = 'writer'";
-        assert_eq!(harness.server.value(noted).await.unwrap(), "1");
-        writer.sql("COMMIT").await.unwrap();
-        until_reported_again(&harness).await;
-        agent.drain().await;
-    });
-}
-
 async fn moves_during_a_transaction(setup: ServerSetup, captures_ddl: bool) {
     let tables = format!("{TABLES}; ALTER PUBLICATION p SET TABLES IN SCHEMA app");
     let harness = start_harness(setup, &tables, captures_ddl).await;
@@ -379,7 +344,6 @@ async fn moves_during_a_transaction(setup: ServerSetup, captures_ddl: bool) {
     if captures_ddl {
         // This row precedes any reconnect by the node's poll.
         harness.write("INSERT INTO app.events VALUES (3)").await;
-        until_reported_again(&harness).await;
     } else {
         let is_late = |it: &Diagnostic| it.text.ends_with("that wrote to it was open");
         watch_for(agent.status(), |it| it.warnings.iter().any(is_late)).await;
@@ -401,6 +365,31 @@ fn a_transaction_that_is_open_during_a_move_into_a_published_schema_does_not_hid
                 moves_during_a_transaction(setup, captures_ddl).await;
             }
         }
+    });
+}
+
+#[test]
+fn a_move_causes_a_warning_if_the_event_triggers_cannot_invalidate_the_cache() {
+    on_node_runtime(async {
+        let Some(setup) = Server::setup().with_major(15..=17).unwrap() else {
+            return;
+        };
+        let tables = format!("{TABLES}; ALTER PUBLICATION p SET TABLES IN SCHEMA app");
+        let harness = start_harness(setup, &tables, true).await;
+        let reject = "CREATE FUNCTION reject() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''no''; END'; \
+            CREATE EVENT TRIGGER reject ON ddl_command_start WHEN TAG IN ('CREATE PUBLICATION') EXECUTE FUNCTION reject(); \
+            ALTER EVENT TRIGGER reject ENABLE ALWAYS";
+        harness.sql(reject).await;
+        let agent = start_watching(&harness).await;
+        let writer = open_writer(&harness).await;
+        harness.write("ALTER TABLE events SET SCHEMA app").await;
+        writer.sql("COMMIT").await.unwrap();
+        let text = warning(&agent, "PGC-S37").await;
+        assert!(text.contains("app.events was altered"), "{text}");
+        harness.caught_up().await;
+        harness.write("INSERT INTO app.events VALUES (3)").await;
+        assert_eq!(inserted(&harness).await, "app.events:3");
+        agent.drain().await;
     });
 }
 

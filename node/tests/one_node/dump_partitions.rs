@@ -16,7 +16,8 @@ async fn partitioned() -> Result<(Harness, Server)> {
     Ok((harness, standby))
 }
 
-async fn take_dump(harness: &Harness, dump: &str, rows: i64) -> Result<()> {
+/// Consumes a dump, which must have `rows` rows.
+pub(super) async fn take_dump(harness: &Harness, dump: &str, rows: i64) -> Result<()> {
     let mut consumer = harness.node.join("shop", &[]).await?;
     let mut count = 0;
     while count < rows {

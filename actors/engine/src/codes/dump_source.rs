@@ -25,6 +25,7 @@ pub const ALL: &[&ErrorCode] = &[
     &REPLICA_TOO_OLD,
     &EXTERNAL_FAILED,
     &OWNER_CODE,
+    &OLDER_WRITER,
 ];
 
 pub const REPLICA_UNREACHABLE: ErrorCode = ErrorCode {
@@ -214,4 +215,13 @@ pub const OWNER_CODE: ErrorCode = ErrorCode {
     next: "remove the obstacle that the message names; instead of a standby, use the source or a logical \
            replica as the dump source. Or review the functions, and transfer them to pgcapture's role or a \
            superuser: ALTER FUNCTION … OWNER TO …;",
+};
+
+pub const OLDER_WRITER: ErrorCode = ErrorCode {
+    code: "PGC-E43",
+    title: "the dump must wait for an open transaction",
+    text: "The table has recently joined the publication, or one of its types has changed. The stream omits the \
+           rows that an open transaction wrote before that, or has them in the type's old form. A dump can read \
+           them only after that transaction has ended.",
+    next: "start the dump again when the transaction has ended; a sink does that automatically",
 };

@@ -69,7 +69,9 @@ pub struct Changes {
 pub struct MovedTable {
     pub oid: u32,
     pub name: String,
-    pub had_writers: bool,
+    /// Whether the event triggers have invalidated pgoutput's cache at the move, also for open transactions.
+    pub is_invalidated: bool,
+    had_writers: bool,
     /// The transactions that were open at every poll since the move. `None` before the first poll.
     writers: Option<BTreeSet<u32>>,
 }
@@ -86,6 +88,13 @@ impl MovedTable {
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.writers.as_ref().is_some_and(BTreeSet::is_empty)
+    }
+
+    /// Returns whether the stream may lack rows that were written before the restart. `is_move_reported` says whether
+    /// the move itself has caused a warning. That covers the writers that ended before the first poll.
+    #[must_use]
+    pub const fn may_lack_rows(&self, is_move_reported: bool) -> bool {
+        !self.is_invalidated && (self.had_writers || !is_move_reported)
     }
 }
 
@@ -114,6 +123,7 @@ pub fn compare(before: Option<&Entries>, now: &Entries) -> Changes {
                 changes.moved.push(MovedTable {
                     oid: *oid,
                     name: entry.name.clone(),
+                    is_invalidated: false,
                     had_writers: false,
                     writers: None,
                 });
@@ -179,7 +189,18 @@ mod tests {
             assert!(!table.is_settled());
             table.observe_writers(open.into());
         }
-        assert!(table.is_settled() && table.had_writers);
+        assert!(table.is_settled() && table.may_lack_rows(true));
+        table.is_invalidated = true;
+        assert!(!table.may_lack_rows(false));
+    }
+
+    #[test]
+    fn a_move_whose_writers_were_not_seen_is_reported_once() {
+        let outside = entries(Kind::Root, "a", |it| it.is_published = false);
+        let inside = entries(Kind::Root, "b", |_| ());
+        let mut table = compare(Some(&outside), &inside).moved.remove(0);
+        table.observe_writers(BTreeSet::new());
+        assert!(table.may_lack_rows(false) && !table.may_lack_rows(true));
     }
 
     #[test]

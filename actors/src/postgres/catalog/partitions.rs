@@ -158,19 +158,19 @@ pub async fn altered_suspects(
     rows.iter().map(altered).collect()
 }
 
-/// Returns the IDs of the open transactions that may have written to a table or its partitions.
+/// Returns the IDs of the open transactions that may have written to some tables or their partitions.
 pub async fn open_writers(
     connection: &mut Connection,
-    table: u32,
+    tables: &[u32],
 ) -> Result<BTreeSet<u32>, PgError> {
     let sql = format!(
         "WITH locks AS (TABLE pg_locks) SELECT transactionid::text::oid FROM locks \
          WHERE mode = 'ExclusiveLock' AND transactionid IS NOT NULL AND virtualtransaction IN (\
            SELECT virtualtransaction FROM locks WHERE mode = 'RowExclusiveLock' AND granted AND relation IN ({}) \
            AND database = (SELECT oid FROM pg_database WHERE datname = current_database()))",
-        with_partitions("SELECT $1::oid")
+        with_partitions("SELECT unnest($1::oid[])")
     );
-    let xids: Vec<u32> = connection.query_column(&sql, &[&table]).await?;
+    let xids: Vec<u32> = connection.query_column(&sql, &[&tables]).await?;
     Ok(BTreeSet::from_iter(xids))
 }
 

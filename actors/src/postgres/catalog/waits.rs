@@ -129,6 +129,19 @@ pub async fn long_transactions(
     rows.iter().map(transaction).collect()
 }
 
+/// Returns the transaction with the ID `xid`, or `None` if it has ended.
+pub async fn open_transaction(
+    connection: &mut Connection,
+    xid: u32,
+) -> Result<Option<OpenTransaction>, PgError> {
+    let sql = format!(
+        "SELECT {SESSION} FROM pg_stat_activity a WHERE a.backend_xid = $1::text::xid \
+         UNION ALL SELECT {PREPARED} FROM pg_prepared_xacts p WHERE p.transaction = $1::text::xid LIMIT 1"
+    );
+    let row = connection.query_opt(&sql, &[&xid.to_string()]).await?;
+    row.as_ref().map(transaction).transpose()
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LongTransaction {
     pub transaction: OpenTransaction,

@@ -129,13 +129,12 @@ BEGIN
     IF moved IS NULL AND added = '{}' THEN
         RETURN;
     END IF;
-    PERFORM pgcapture.report_joined(array_agg(c.oid), pubname::text)
+    PERFORM pgcapture.report_stale(c.oid, pubname::text)
     FROM pg_publication_namespace s JOIN pg_publication p ON p.oid = pnpubid JOIN pg_class c ON relnamespace = pnnspid
     WHERE (c.oid = moved OR s.oid = ANY (added)) AND p.oid = ANY (pgcapture.source_publications())
     AND relkind IN ('r', 'p') AND relpersistence = 'p'
     AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = c.oid)
-    AND NOT (relispartition AND pnnspid = (SELECT root.relnamespace FROM pg_class root WHERE root.oid = pg_partition_root(c.oid)))
-    GROUP BY pubname;
+    AND NOT (relispartition AND pnnspid = (SELECT root.relnamespace FROM pg_class root WHERE root.oid = pg_partition_root(c.oid)));
     IF FOUND AND EXISTS (SELECT FROM pg_class WHERE oid = moved AND relkind = 'p') THEN
         PERFORM pgcapture.invalidate_pgoutput();
     END IF;

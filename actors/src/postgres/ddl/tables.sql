@@ -475,7 +475,7 @@ BEGIN
         PERFORM pgcapture.tell_of_table('table_stale', id, ''::text);
         ids := ids || id;
     END LOOP;
-    PERFORM pgcapture.note_writers(ids, ''::text);
+    PERFORM pgcapture.note_writers(ids);
 END
 $function$;
 
@@ -702,13 +702,12 @@ BEGIN
         END IF;
     ELSIF TG_TAG = 'ALTER PUBLICATION' THEN
         -- Another transaction may be writing to a table that is not new. A table that comes from a spare lacks nothing.
-        PERFORM pgcapture.report_joined(array_agg(prrelid), pubname::text) FROM pg_event_trigger_ddl_commands()
+        PERFORM pgcapture.report_stale(prrelid, pubname::text) FROM pg_event_trigger_ddl_commands()
         JOIN pg_publication_rel r ON classid = r.tableoid AND objid = r.oid
         JOIN pg_publication p ON p.oid = pgcapture.main_publication(prpubid) JOIN pg_class c ON c.oid = prrelid
         WHERE (relhassubclass OR pg_relation_size(prrelid) > 0 OR NOT pgcapture.is_new_table(prrelid))
         AND NOT EXISTS (SELECT FROM pg_publication_rel other
-            WHERE other.prrelid = r.prrelid AND other.oid <> r.oid AND pgcapture.main_publication(other.prpubid) = p.oid)
-        GROUP BY pubname;
+            WHERE other.prrelid = r.prrelid AND other.oid <> r.oid AND pgcapture.main_publication(other.prpubid) = p.oid);
         PERFORM pgcapture.check_operations(objid) FROM pg_event_trigger_ddl_commands()
         WHERE classid = 'pg_publication'::regclass AND objid = ANY (pgcapture.source_publications());
         PERFORM pgcapture.report_schema_members(NULL::oid);

@@ -22,46 +22,34 @@ RETURNS SETOF record LANGUAGE sql AS $function$
     AND own.locktype = 'transactionid' AND own.mode = 'ExclusiveLock'
 $function$;
 
--- Records the open writers of some tables that were just reported, in state of kind `writer`. They may commit after the
--- dump that the report causes. If the tables have joined a publication, it omits their rows. If `publication` is empty, a
--- type has changed, and their rows have its old labels or attributes.
-CREATE OR REPLACE FUNCTION pgcapture.note_writers(ids oid[], publication text)
+-- Records the open writers of some tables whose types have changed, in state of kind `writer`. Their rows will arrive with
+-- the old labels or attributes, after a replica has repeated the statement.
+CREATE OR REPLACE FUNCTION pgcapture.note_writers(ids oid[])
 RETURNS void LANGUAGE plpgsql AS $function$
 BEGIN
     IF cardinality(ids) > 0 THEN
-        INSERT INTO pgcapture.ddl_state (kind, relation, name, owned_since)
-        SELECT 'writer', reported, publication, writer FROM pgcapture.open_writers() written,
+        INSERT INTO pgcapture.ddl_state (kind, relation, owned_since)
+        SELECT 'writer', reported, writer FROM pgcapture.open_writers() written,
             LATERAL (SELECT DISTINCT unnest(pgcapture.with_ancestors(written.id))) tree (reported)
-        WHERE reported = ANY (ids) AND reported <> 'pgcapture.ddl_logs'::regclass;
+        WHERE reported = ANY (ids);
     END IF;
 END
 $function$;
 
--- Reports tables that have joined a publication with rows, or with writers.
-CREATE OR REPLACE FUNCTION pgcapture.report_joined(ids oid[], publication text)
-RETURNS void LANGUAGE plpgsql AS $function$
-BEGIN
-    PERFORM pgcapture.report_stale(unnest(ids), publication);
-    PERFORM pgcapture.note_writers(ids, publication);
-END
-$function$;
-
--- Reports each table again once its recorded writers have ended. Replicas need no second copy of a table that
--- has joined, because their copy waits for its writers.
+-- Makes replicas copy each table again once its recorded writers have ended.
 CREATE OR REPLACE FUNCTION pgcapture.report_late_writers()
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     noted record;
 BEGIN
-    FOR noted IN SELECT c.oid, name, array_agg(s.ctid) AS rows,
+    FOR noted IN SELECT c.oid, array_agg(s.ctid) AS rows,
             bool_or(owned_since IN (SELECT writer FROM pgcapture.open_writers())) AS is_open
-        FROM pgcapture.ddl_state s JOIN pg_class c ON c.oid = relation WHERE kind = 'writer' GROUP BY 1, 2
+        FROM pgcapture.ddl_state s JOIN pg_class c ON c.oid = relation WHERE kind = 'writer' GROUP BY 1
     LOOP
         IF noted.is_open THEN
             PERFORM set_config('pgcapture.postponed', 'on', true);
         ELSE
-            PERFORM pgcapture.send_stale(noted.oid, ''::text, true) WHERE noted.name = '';
-            PERFORM pgcapture.tell_of_table('table_stale', noted.oid, noted.name) WHERE noted.name <> '';
+            PERFORM pgcapture.send_stale(noted.oid, ''::text, true);
             PERFORM pgcapture.forget_rows(noted.rows);
         END IF;
     END LOOP;

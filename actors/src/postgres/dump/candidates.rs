@@ -7,9 +7,7 @@ use pgcapture_engine::{
 };
 
 use super::facts::table_name;
-use crate::postgres::{
-    Config, Connection, PgError, Replication, Row, catalog::publication_tables, quote_literal,
-};
+use crate::postgres::{Connection, PgError, Row, catalog::publication_tables, quote_literal};
 
 /// A heap of the publication.
 pub(super) struct Candidate {
@@ -83,15 +81,14 @@ pub struct SourceHeaps {
 impl SourceHeaps {
     /// Reads the source's catalog, and no table.
     pub async fn read(
-        source: &Config,
+        connection: &mut Connection,
         publication: &str,
         patterns: &[String],
     ) -> Result<Self, PgError> {
-        let mut connection = Connection::connect(source, Replication::Off).await?;
         let published =
             publication_tables(connection.server_version(), &quote_literal(publication));
         let patterns = Vec::from_iter(patterns.iter().map(|it| TablePattern::lenient(it)));
-        let heaps = list(&mut connection, &published).await?.into_iter();
+        let heaps = list(connection, &published).await?.into_iter();
         let heaps = heaps.filter(|heap| patterns.iter().any(|it| heap.matches(it)));
         let heaps = heaps
             .map(|it| Heap {

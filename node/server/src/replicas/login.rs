@@ -13,11 +13,7 @@ use pgcapture_actors::{
 };
 use pgcapture_cluster::routes::Routes;
 use pgcapture_config::config::Config;
-use pgcapture_engine::{
-    cluster::{Replica, ReplicaKind},
-    slot::history::History,
-    tables::pattern::TablePattern,
-};
+use pgcapture_engine::{cluster::Replica, slot::history::History, tables::pattern::TablePattern};
 
 use crate::sources::Secrets;
 
@@ -63,7 +59,7 @@ impl ReplicaConfigs for Login {
             .borrow()
             .follower(&replica.name)
             .is_ok();
-        if !source.has_database() || (replica.kind != ReplicaKind::Standby && !is_follower) {
+        if !source.has_database() || (replica.is_logical() && !is_follower) {
             return None;
         }
         let config =
