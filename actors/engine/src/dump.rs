@@ -19,6 +19,8 @@ pub mod matching;
 
 pub mod pace;
 
+pub mod older_writers;
+
 pub mod schedule;
 
 pub mod relay;

@@ -9,7 +9,7 @@ use pgcapture_engine::{
     cluster::{Dump, OptionChanges, SecretRef},
     delivery::ledger::{Ack, Capacity},
     dump::{DumpId, TableName},
-    sink::{allow::Destination, error::SinkError, progress::Progress},
+    sink::{allow::Destination, error::SinkError, progress::Progress, request::PublishedName},
 };
 use pgcapture_proto::{admin::v1::TypeLayout, pgcapture::TableSchema};
 
@@ -51,9 +51,8 @@ pub trait Host: Access {
     /// Returns the current schemas of those `tables` that are still captured.
     async fn schemas(&self, tables: &BTreeSet<TableName>) -> Result<Vec<TableSchema>, SinkError>;
 
-    /// Returns the name that a table's rows have in the stream. For a partition it can be the name of
-    /// an ancestor.
-    async fn published_name(&self, table: &TableName) -> Result<TableName, SinkError>;
+    /// Returns the name that a table's rows have in the stream.
+    async fn published_name(&self, table: &TableName) -> Result<PublishedName, SinkError>;
 
     fn progress(&self) -> Progress;
 

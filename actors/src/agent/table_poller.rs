@@ -228,6 +228,11 @@ impl TablePoller {
             true => waiting_tables(connection, name).await?,
             false => Vec::new(),
         };
+        if self.table_watch().is_unpolled() {
+            let renamed = catalog::recently_renamed(connection, &self.parts.spec.slot).await?;
+            self.table_watch()
+                .begin_with_renamed(BTreeSet::from_iter(renamed));
+        }
         let coverage = coverage_with_all_operations(&publication, wanted, &tables);
         let outcome = self.table_watch().poll(&PublicationSnapshot {
             publication: &publication,

@@ -25,7 +25,7 @@ use super::writer::{Abort, Writer};
 use crate::postgres::{
     ServerError,
     apply::Refill,
-    catalog::{may_share_source, published_ancestor},
+    catalog::{has_pages, may_share_source, published_ancestor},
     ddl::{may_have_truncated, notice_period, unwatched_membership},
 };
 
@@ -249,18 +249,16 @@ impl Writer<'_> {
             if !self.memberships.insert(membership) {
                 return Ok(());
             }
-            self.mark_ancestor_stale(&stale.name).await?;
+            self.handle_missing(at, &stale.name).await?;
         }
         self.mark_stale(&stale.name).await
     }
 
-    /// Marks the published ancestor of a partition that the replica lacks. The copy then halts and names the partition.
-    async fn mark_ancestor_stale(&mut self, partition: &TableName) -> Result<(), Abort> {
+    /// Handles a joined table if the replica lacks it. For a partition, marks its published ancestor, whose copy then halts and
+    /// names the partition. Another table is a conflict unless it is empty, so that there is time to create it.
+    async fn handle_missing(&mut self, at: Checkpoint, table: &TableName) -> Result<(), Abort> {
         self.flush_and_wait().await?;
-        let described = self
-            .session
-            .describe(&partition.schema, &partition.table)
-            .await?;
+        let described = self.session.describe(&table.schema, &table.table).await?;
         let Some(upstream) = self
             .options
             .upstream
@@ -270,9 +268,14 @@ impl Writer<'_> {
             return Ok(());
         };
         let mut source = upstream.connect().await?;
-        match published_ancestor(&mut source, &upstream.publication(), partition).await? {
-            Some(ancestor) => self.mark_stale(&ancestor).await,
-            None => Ok(()),
+        match published_ancestor(&mut source, &upstream.publication(), table).await? {
+            Some(ancestor) if ancestor != *table => self.mark_stale(&ancestor).await,
+            Some(_) | None if has_pages(&mut source, table).await? => {
+                let found = ConflictKind::SchemaMismatch(SchemaMismatch::TableMissing);
+                self.handle_conflict(at, "COPY", table.to_string(), found)
+                    .await
+            }
+            Some(_) | None => Ok(()),
         }
     }
 

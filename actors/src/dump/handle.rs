@@ -438,6 +438,7 @@ impl RangeReader for DumpControllerHandle {
         let target = ReadTarget {
             replica: replica.into_owned(),
             source: source.clone(),
+            needs_source: false,
         };
         let order = RangeSpec {
             dump: ticket.dump,

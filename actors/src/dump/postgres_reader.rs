@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use pgcapture_engine::{
     cluster::{self, ReplicaKind, TableLayout},
     codes,
-    dump::ReplicaFacts,
+    dump::{ReplicaFacts, older_writers::KnownWriters},
     lsn::Lsn,
     slot::history::{History, Server},
 };
@@ -72,6 +72,8 @@ pub struct PostgresReader {
     limits: ReadLimits,
     /// Connection pools by dump source name, at most one per dump source.
     cache: Mutex<BTreeMap<String, CachedReplica>>,
+    /// By dump source name.
+    writers: Mutex<BTreeMap<String, KnownWriters>>,
 }
 
 #[derive(Debug)]
@@ -89,6 +91,7 @@ impl PostgresReader {
             configs,
             limits,
             cache: Mutex::default(),
+            writers: Mutex::default(),
         }
     }
 
@@ -161,39 +164,47 @@ impl PostgresReader {
         Ok(replica)
     }
 
-    /// Returns `None` if the source cannot be queried.
+    /// Returns `None` if the source is unreachable and the dump can do without it.
     async fn query_source(
         &self,
         target: &ReadTarget,
         tables: &[String],
-    ) -> Option<(SourceHeaps, OlderWriters)> {
-        let config = self.configs.upstream(target)?;
+    ) -> Result<Option<(SourceHeaps, OlderWriters)>, DumpError> {
+        let Some(config) = self.configs.upstream(target) else {
+            return Ok(None);
+        };
         let source = &target.source;
-        let answers = async {
-            let (mut connection, heaps) = within(SOURCE_TIMEOUT, async {
-                let mut connection = Connection::connect(&config, Replication::Off).await?;
-                let heaps = SourceHeaps::read(&mut connection, &source.publication, tables).await?;
-                Ok((connection, heaps))
-            })
-            .await?;
-            // A follower copies such a table itself, and serves no range until then.
-            if target.replica.is_logical() {
-                return Ok((heaps, OlderWriters::Impossible));
+        let read = within(SOURCE_TIMEOUT, async {
+            let mut connection = Connection::connect(&config, Replication::Off).await?;
+            let heaps = SourceHeaps::read(&mut connection, &source.publication, tables).await?;
+            Ok((connection, heaps))
+        });
+        let (mut connection, heaps) = match read.await {
+            Err(error) if !target.needs_source => {
+                tracing::warn!(
+                    source = source.name,
+                    code = error.error_code.code,
+                    "{}",
+                    error.message
+                );
+                return Ok(None);
             }
-            let oids = Vec::from_iter(heaps.heaps.iter().map(|it| it.oid));
-            let wait =
-                OlderWriters::wait(&mut connection, &source.slot, &source.publication, &oids);
-            let writers = within(OlderWriters::TIMEOUT + SOURCE_TIMEOUT, wait).await?;
-            Ok((heaps, writers))
+            read => read?,
         };
-        let warn = |cause: &String| {
-            tracing::warn!(
-                source = source.name,
-                cause,
-                "cannot check that a dump source has the source's latest tables and rows"
-            );
+        // A follower copies such a table itself, and serves no range until then.
+        if target.replica.is_logical() {
+            return Ok(Some((heaps, OlderWriters::None)));
+        }
+        let oids = Vec::from_iter(heaps.heaps.iter().map(|it| it.oid));
+        let narrow = |changes: &_, open| {
+            let mut known = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
+            let known = known.entry(target.replica.name.clone()).or_default();
+            known.narrow(changes, open)
         };
-        answers.await.inspect_err(warn).ok()
+        let (slot, publication) = (&source.slot, &source.publication);
+        let wait = OlderWriters::wait(&mut connection, slot, publication, &oids, narrow);
+        let writers = within(OlderWriters::TIMEOUT + SOURCE_TIMEOUT, wait).await?;
+        Ok(Some((heaps, writers)))
     }
 
     /// Resolves tables once the dump source has all of `heaps`.
@@ -219,7 +230,9 @@ impl PostgresReader {
             // proves nothing, because it includes WAL that has not been replayed.
             let has_caught_up = target.replica.is_logical()
                 && found.tables.iter().any(|it| it.layout.planned_at >= wanted);
-            let Some(missing) = missing.filter(|_| found.problems.is_empty() && !has_caught_up)
+            let can_wait = |problem| !target.replica.is_logical() && may_be_lag(problem);
+            let Some(missing) =
+                missing.filter(|_| found.problems.iter().all(can_wait) && !has_caught_up)
             else {
                 return Ok(found);
             };
@@ -262,14 +275,32 @@ impl PostgresReader {
     }
 }
 
+/// Runs queries on the source within a time limit.
 async fn within<T>(
     limit: Duration,
-    query: impl Future<Output = Result<T, PgError>>,
-) -> Result<T, String> {
-    match timeout(limit, query).await {
-        Ok(answer) => answer.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no response within {limit:?}")),
-    }
+    queries: impl Future<Output = Result<T, PgError>>,
+) -> Result<T, DumpError> {
+    let cause = match timeout(limit, queries).await {
+        Ok(Ok(answer)) => return Ok(answer),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => format!("no response within {limit:?}"),
+    };
+    Err(DumpError {
+        error_code: &codes::dump_source::SOURCE_UNCHECKED,
+        message: format!(
+            "cannot check that a dump source has the source's latest tables and rows: {cause}"
+        ),
+        retry_policy: RangeRetryPolicy::Retry,
+    })
+}
+
+/// Returns whether a problem with a table would disappear if a lagging standby caught up.
+fn may_be_lag(problem: &DumpError) -> bool {
+    let absent = [
+        codes::dump_source::NOT_PUBLISHED.code,
+        codes::dump_source::TABLE_MISSING.code,
+    ];
+    absent.contains(&problem.error_code.code)
 }
 
 fn older_writer_error(writer: &OpenTransaction) -> DumpError {
@@ -330,7 +361,7 @@ impl RowReader for PostgresReader {
         target: &ReadTarget,
         tables: &[String],
     ) -> Result<ResolvedTables, DumpError> {
-        let Some((heaps, writers)) = self.query_source(target, tables).await else {
+        let Some((heaps, writers)) = self.query_source(target, tables).await? else {
             return self.resolve_tables(target, tables).await;
         };
         let mut unreplayed = None;
@@ -339,7 +370,7 @@ impl RowReader for PostgresReader {
             OlderWriters::EndedBefore(lsn) if !self.has_replayed(target, lsn).await? => {
                 unreplayed = Some(to_position(self.history(target).as_ref(), lsn));
             }
-            OlderWriters::EndedBefore(_) | OlderWriters::Impossible => {}
+            OlderWriters::EndedBefore(_) | OlderWriters::None => {}
         }
         let mut found = self.resolve_with_heaps(target, tables, &heaps).await?;
         if let Some(position) = unreplayed {
@@ -376,6 +407,8 @@ impl RowReader for PostgresReader {
     fn release(&self, replica: &str) {
         let mut known = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         known.remove(replica);
+        let mut writers = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
+        writers.remove(replica);
     }
 
     async fn health(&self, target: &ReadTarget) -> Result<ReplicaFacts, DumpError> {

@@ -76,6 +76,8 @@ pub struct ReadTarget {
     /// The source's publication determines the table labels and columns. Its server identity is
     /// compared with the dump source's.
     pub source: Source,
+    /// Whether [`RowReader::resolve_current_tables`] fails if the source is unreachable.
+    pub needs_source: bool,
 }
 
 /// The result of resolving table names and patterns.

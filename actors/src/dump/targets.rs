@@ -3,7 +3,7 @@
 use pgcapture_engine::{
     cluster::{Replica, State},
     codes,
-    sink::dump_sources::retain_exact,
+    sink::dump_sources::{needs_source, retain_exact},
 };
 
 use super::{
@@ -44,6 +44,7 @@ pub(super) fn of_source(
     let target = |replica: &Replica| ReadTarget {
         replica: replica.clone(),
         source: definition.clone(),
+        needs_source: needs_source(consumer),
     };
     let replicas = current_dump_sources(state, definition);
     let mut targets: Vec<_> = replicas.iter().map(|it| target(it)).collect();

@@ -213,6 +213,7 @@ async fn probe_health(hub: Arc<Hub>, controller: controller::ControllerHandle, r
         let target = ReadTarget {
             replica: replica.clone(),
             source: source.clone(),
+            needs_source: false,
         };
         let response = timeout(HEALTH_TIMEOUT, hub.reader.health(&target)).await;
         let event = ReplicaProbed {

@@ -557,15 +557,25 @@ pub async fn unwatched_membership(
     if ddl_capture(connection, publication).await?.captured_by() == DdlRecorder::Triggers {
         return Ok(None);
     }
-    let sql = "SELECT c.oid || ' ' || string_agg(concat_ws('/', r.oid, r.xmin, p.xmin), ' ' ORDER BY r.oid) \
+    let by_schema = match connection.server_version() {
+        ..150_000 => "",
+        _ => {
+            "UNION ALL SELECT pnpubid, t.typrelid, s.oid, t.xmin FROM pg_publication_namespace s \
+              JOIN pg_type t ON typnamespace = pnnspid"
+        }
+    };
+    let sql = format!(
+        "SELECT c.oid || ' ' || string_agg(concat_ws('/', r.id, r.version, p.xmin), ' ' ORDER BY r.id, prrelid) \
          || ARRAY(SELECT xmin::text FROM pg_inherits WHERE inhrelid IN (SELECT pg_partition_ancestors(c.oid)) ORDER BY inhrelid)::text \
          FROM pg_class c \
          JOIN pg_namespace n ON n.oid = relnamespace \
-         JOIN pg_publication_rel r ON prrelid = ANY (c.oid || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(c.oid))) \
+         JOIN (SELECT prpubid, prrelid, oid AS id, xmin AS version FROM pg_publication_rel {by_schema}) r \
+           ON prrelid = ANY (c.oid || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(c.oid))) \
          JOIN pg_publication p ON p.oid = prpubid \
-         WHERE pubname = $1::name AND nspname = $2::name AND relname = $3::name GROUP BY c.oid";
+         WHERE pubname = $1::name AND nspname = $2::name AND relname = $3::name GROUP BY c.oid"
+    );
     let row = connection
-        .query_opt(sql, &[&publication, &table.schema, &table.table])
+        .query_opt(&sql, &[&publication, &table.schema, &table.table])
         .await?;
     row.map(|row| row.value()).transpose()
 }

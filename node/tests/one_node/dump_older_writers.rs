@@ -87,3 +87,52 @@ async fn only_the_tables_that_use_a_changed_type_wait_for_their_writers() -> Res
     let dump = start_dump(&harness, "--table public.typed").await?;
     take_dump(&harness, &dump, 1).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_dump_does_not_wait_for_a_writer_that_started_after_the_first_attempt()
+-> Result<()> {
+    let (harness, _standby) = start().await?;
+    let source = &harness.server;
+    let (older, newer) = tokio::try_join!(source.session("postgres"), source.session("postgres"))?;
+    // This transaction keeps the slot's `catalog_xmin` from passing the change.
+    newer.sql("BEGIN; INSERT INTO p VALUES (0)").await?;
+    older.sql("BEGIN; INSERT INTO t VALUES (1)").await?;
+    source.sql(&rejoin("t")).await?;
+    assert_refused(&harness, "t").await?;
+    newer.sql("INSERT INTO t VALUES (2)").await?;
+    older.sql("COMMIT").await?;
+    let dump = start_dump(&harness, "--table public.t").await?;
+    take_dump(&harness, &dump, 1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dump_fails_if_the_source_disconnects_during_the_wait() -> Result<()> {
+    let (harness, _standby) = start().await?;
+    let source = &harness.server;
+    let writer = source.session("postgres").await?;
+    writer.sql("BEGIN; INSERT INTO t VALUES (1)").await?;
+    source.sql(&rejoin("t")).await?;
+    let terminate = "SELECT bool_or(pg_terminate_backend(pid)) IS TRUE FROM pg_stat_activity \
+        WHERE pid <> pg_backend_pid() AND query LIKE '%backend_xid = $1::text::xid%'";
+    let refused = harness
+        .node
+        .run("dump start shop --detach --table public.t # 3: PGC-E44");
+    tokio::try_join!(refused, source.until(terminate, "t")).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_has_not_replayed_a_join_is_reported_as_lagging() -> Result<()> {
+    let (harness, standby) = start().await?;
+    let source = &harness.server;
+    source
+        .sql("CREATE SCHEMA other; CREATE TABLE other.late (id int PRIMARY KEY)")
+        .await?;
+    standby.caught_up(source).await?;
+    standby.sql("SELECT pg_wal_replay_pause()").await?;
+    standby
+        .until("SELECT pg_get_wal_replay_pause_state()", "paused")
+        .await?;
+    let commands = "source set shop --tables 'public.*,other.*'
+        dump start shop --detach --table other.late # 3: does not have other.late yet";
+    harness.node.run(commands).await.map(drop)
+}

@@ -26,6 +26,7 @@ pub const ALL: &[&ErrorCode] = &[
     &EXTERNAL_FAILED,
     &OWNER_CODE,
     &OLDER_WRITER,
+    &SOURCE_UNCHECKED,
 ];
 
 pub const REPLICA_UNREACHABLE: ErrorCode = ErrorCode {
@@ -162,7 +163,7 @@ pub const LOGICAL_REPLICA: ErrorCode = ErrorCode {
            pulsar2pg or by the Go pgcapture. All of these record their position in pgcapture.sources. This \
            replica has no such position, lacks a table, or was added as another kind. A subscriber that \
            uses PostgreSQL's built-in logical replication has no exact position.",
-    next: "add the replica with --kind logical and a role that can read the tables in schema pgcapture; if a \
+    next: "wait if its tables are being copied again; otherwise add the replica with --kind logical and a role that can read the tables in schema pgcapture; if a \
            node applies changes to the replica, check `pgcapture replica show NAME`",
 };
 
@@ -224,4 +225,12 @@ pub const OLDER_WRITER: ErrorCode = ErrorCode {
            rows that an open transaction wrote before that, or has them in the type's old form. A dump can read \
            them only after that transaction has ended.",
     next: "start the dump again when the transaction has ended; a sink does that automatically",
+};
+
+pub const SOURCE_UNCHECKED: ErrorCode = ErrorCode {
+    code: "PGC-E44",
+    title: "the dump cannot be checked against the source",
+    text: "Before a dump starts, the node asks the source for its tables and for their open transactions. The source \
+           did not answer, so the dump could lack rows.",
+    next: "start the dump again when the source is reachable; a sink does that automatically",
 };

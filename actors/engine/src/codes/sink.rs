@@ -165,7 +165,7 @@ pub const STALE: ErrorCode = ErrorCode {
     title: "tables in the sink's target need a resync",
     text: "The target may differ from the source, for example after a gap or a statement that rewrote \
            rows. A resync dumps the tables again and then removes older rows. It needs a dump source.",
-    next: "run `pgcapture sink resync NAME`, after adding a dump source if there is none \
+    next: "an approved resync is retried automatically; otherwise run `pgcapture sink resync NAME`, after adding a dump source if there is none \
            (PGC-E01), and after correcting any rows that the sink rejects (PGC-K12); or accept the difference with `pgcapture sink resync NAME --dismiss`, \
            after `--cancel` if the resync has been approved",
 };

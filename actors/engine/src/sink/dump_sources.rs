@@ -11,6 +11,13 @@ pub fn retain_exact<T>(consumer: &str, sources: &mut Vec<T>, may_differ: impl Fn
     }
 }
 
+/// Returns whether a dump for `consumer` may be planned only while the source can be queried. Only the source can show
+/// that a dump will be complete, and a sink would otherwise consider its target repaired.
+#[must_use]
+pub fn needs_source(consumer: &str) -> bool {
+    consumer.starts_with(CONSUMER_PREFIX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

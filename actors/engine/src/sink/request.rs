@@ -49,6 +49,15 @@ pub struct Request {
     pub holds: BTreeSet<Hold>,
 }
 
+/// The name that a table's rows have in the stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PublishedName {
+    /// The table's own name, or that of a partitioned table above it.
+    Table(TableName),
+    /// The table is partitioned, and these partitions are published under their own names.
+    Partitions(Vec<TableName>),
+}
+
 impl Request {
     #[must_use]
     pub fn new(table: Option<TableName>, reason: &str, after: Lsn, is_approved: bool) -> Self {
@@ -68,19 +77,24 @@ impl Request {
         }
     }
 
-    /// Returns the request for a table that has rows which the stream lacks, if the sink writes it.
+    /// Returns the requests for a table that has rows which the stream lacks, as far as the sink writes them.
     /// `published` is the name that these rows have in the stream.
     #[must_use]
     pub fn for_stale(
         stale: &StaleTable,
-        published: TableName,
+        published: PublishedName,
         after: Lsn,
         settings: &Settings,
-    ) -> Option<Self> {
-        let has_joined = !stale.publication.is_empty() && published == stale.name;
+    ) -> Vec<Self> {
+        let is_join = !stale.publication.is_empty();
+        let (is_unseen, mut tables) = match published {
+            PublishedName::Table(table) => (is_join && table == stale.name, vec![table]),
+            PublishedName::Partitions(partitions) => (is_join, partitions),
+        };
+        tables.retain(|table| settings.rules.selects(table));
         let reason = "the table has rows that the stream lacks";
-        let is_selected = settings.rules.selects(&published);
-        is_selected.then(|| Self::for_table(published, has_joined, reason, after, settings))
+        let request = |table| Self::for_table(table, is_unseen, reason, after, settings);
+        tables.into_iter().map(request).collect()
     }
 
     /// `is_unseen` is set if the sink may not have written the table's rows under any name.

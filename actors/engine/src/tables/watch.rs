@@ -9,7 +9,7 @@
 //!
 //! - A table is not added automatically if a user removed it from the publication, or if it
 //!   predates the source and is not in the publication. The status shows the statement that adds
-//!   it. The exception is a table that the event triggers tried to publish.
+//!   it. The exceptions are a table that the event triggers tried to publish, and one that was just renamed.
 //! - Tables are added only to a publication that pgcapture created.
 
 use std::{
@@ -31,6 +31,8 @@ pub struct TableWatch {
     /// Whether the source was just added. If so, any capturable table that is not captured became
     /// capturable after the tables were selected.
     is_new: bool,
+    /// Tables that may have got their names shortly before the first poll.
+    renamed: BTreeSet<u32>,
     previous: Option<PreviousPoll>,
     /// Tables that the server refused to publish.
     refused: BTreeSet<u32>,
@@ -122,6 +124,17 @@ impl TableWatch {
     /// Records that the source was just added.
     pub const fn begin_new(&mut self) {
         self.is_new = true;
+    }
+
+    /// Returns whether the next poll is the first.
+    #[must_use]
+    pub const fn is_unpolled(&self) -> bool {
+        self.previous.is_none()
+    }
+
+    /// Records, before the first poll, the tables that may have been renamed while the node was not polling.
+    pub fn begin_with_renamed(&mut self, renamed: BTreeSet<u32>) {
+        self.renamed = renamed;
     }
 
     /// Compares the current state with the previous poll.
@@ -317,13 +330,13 @@ impl TableWatch {
 
     /// Returns whether a capturable table is deliberately not captured. Before the first poll, the
     /// only evidence is the OID: a table older than the publication existed when the tables were
-    /// selected.
+    /// selected, unless it had another name then.
     fn is_excluded(&self, oid: u32, found: &PublicationSnapshot<'_>) -> bool {
         match &self.previous {
             _ if self.refused.contains(&oid) => true,
             _ if found.waiting.contains(&oid) => false,
             Some(known) => known.excluded.contains(&oid) || known.captured.contains_key(&oid),
-            None => !self.is_new && oid < found.publication.oid,
+            None => !self.is_new && oid < found.publication.oid && !self.renamed.contains(&oid),
         }
     }
 

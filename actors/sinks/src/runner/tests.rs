@@ -21,6 +21,7 @@ use pgcapture_engine::{
         allow::Destination,
         event::{Batch, Batching, Body},
         progress::Progress,
+        request::PublishedName,
         settings::{Format, Settings},
         table::Table,
     },
@@ -266,8 +267,8 @@ impl Host for Shared {
         unreachable!("the target lacks no table")
     }
 
-    async fn published_name(&self, table: &TableName) -> Result<TableName, SinkError> {
-        Ok(table.clone())
+    async fn published_name(&self, table: &TableName) -> Result<PublishedName, SinkError> {
+        Ok(PublishedName::Table(table.clone()))
     }
 
     fn progress(&self) -> Progress {

@@ -15,7 +15,9 @@ use pgcapture_engine::{
 };
 
 use super::{
+    partitions::with_partitions,
     server::{FLUSH_LSN, flush_lsn},
+    slots::current_slot,
     spares::{publication_tables, with_spares},
 };
 use crate::postgres::{Connection, PgError, Row};
@@ -280,6 +282,52 @@ pub async fn published_ancestor(
     rows.first().map(published_name).transpose()
 }
 
+/// Selects the OID of the table whose schema and name are `$1` and `$2`.
+const BY_NAME: &str = "SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+    WHERE nspname = $1::name AND relname = $2::name";
+
+/// Returns the partitions of `table` that the publication sends under their own names.
+pub async fn published_partitions(
+    connection: &mut Connection,
+    publication: &str,
+    table: &TableName,
+) -> Result<Vec<TableName>, PgError> {
+    let published = publication_tables(connection.server_version(), "$3::name");
+    let sql = format!(
+        "SELECT schemaname, tablename FROM {published} p WHERE (schemaname, tablename) IN (\
+           SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+           WHERE c.oid IN ({}) AND relkind <> 'f' AND (nspname, relname) <> ($1::name, $2::name)) ORDER BY 1, 2",
+        with_partitions(BY_NAME)
+    );
+    let (schema, name) = (table.schema.as_str(), table.table.as_str());
+    let rows = connection
+        .query(&sql, &[&schema, &name, &publication])
+        .await?;
+    rows.iter().map(published_name).collect()
+}
+
+/// Returns whether a table or one of its partitions has pages, and so may have rows.
+pub async fn has_pages(connection: &mut Connection, table: &TableName) -> Result<bool, PgError> {
+    let tree = with_partitions(BY_NAME);
+    let sql = format!("SELECT EXISTS (SELECT FROM ({tree}) tree WHERE pg_relation_size(id) > 0)");
+    let (schema, name) = (table.schema.as_str(), table.table.as_str());
+    connection.query_value(&sql, &[&schema, &name]).await
+}
+
+/// Returns the tables that may have been renamed or moved to another schema after the slot's position. Both statements
+/// rewrite the catalog row of the table's row type. So does a change of the owner.
+pub async fn recently_renamed(
+    connection: &mut Connection,
+    slot: &str,
+) -> Result<Vec<u32>, PgError> {
+    let sql = format!(
+        "SELECT typrelid FROM pg_type t JOIN pg_attribute created ON attrelid = typrelid AND attnum = -1 \
+         WHERE NOT t.xmin = created.xmin AND age(t.xmin) BETWEEN 0 AND (SELECT age(catalog_xmin) FROM {})",
+        current_slot(slot)
+    );
+    connection.query_column(&sql, &[]).await
+}
+
 fn published_name(row: &Row) -> Result<TableName, PgError> {
     Ok(TableName {
         schema: row.get("schemaname")?,
@@ -421,7 +469,9 @@ pub async fn filtered_tables(
         return Ok(Vec::new());
     }
     let sql = "SELECT r.prrelid FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid \
-               WHERE p.pubname = $1::name AND (r.prqual IS NOT NULL OR r.prattrs IS NOT NULL)";
+               WHERE p.pubname = $1::name AND (r.prqual IS NOT NULL OR r.prattrs IS NOT NULL) AND NOT EXISTS (\
+                 SELECT FROM pg_publication_namespace JOIN pg_class c ON relnamespace = pnnspid \
+                 WHERE pnpubid = p.oid AND c.oid = r.prrelid)";
     connection.query_column(sql, &[&publication]).await
 }
 

@@ -133,7 +133,8 @@ BEGIN
     FROM pg_publication_namespace s JOIN pg_publication p ON p.oid = pnpubid JOIN pg_class c ON relnamespace = pnnspid
     WHERE (c.oid = moved OR s.oid = ANY (added)) AND p.oid = ANY (pgcapture.source_publications())
     AND relkind IN ('r', 'p') AND relpersistence = 'p'
-    AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = c.oid)
+    -- PostgreSQL ignores the row filter of a table whose schema is published.
+    AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = c.oid AND prqual IS NULL)
     AND NOT (relispartition AND pnnspid = (SELECT root.relnamespace FROM pg_class root WHERE root.oid = pg_partition_root(c.oid)));
     IF FOUND AND EXISTS (SELECT FROM pg_class WHERE oid = moved AND relkind = 'p') THEN
         PERFORM pgcapture.invalidate_pgoutput();

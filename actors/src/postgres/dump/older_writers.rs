@@ -4,11 +4,14 @@
 //! such an *older writer* with the earlier catalog, so the stream omits its rows or has them in the type's old form.
 //!
 //! The slot retains the catalog rows that any open transaction may need. A table whose relevant catalog rows are all older
-//! than the slot's `catalog_xmin` therefore has no older writer, and its dump waits for nothing.
+//! than the slot's `catalog_xmin` therefore has no open older writer. They all ended before the slot's position.
 
 use std::time::Duration;
 
-use pgcapture_engine::lsn::Lsn;
+use pgcapture_engine::{
+    dump::older_writers::{Changes, Xids},
+    lsn::Lsn,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::postgres::{
@@ -37,8 +40,8 @@ const TYPE_CHANGES: &str = "\
 /// The state of the older writers of some heaps.
 #[derive(Debug)]
 pub enum OlderWriters {
-    /// The heaps have not changed recently.
-    Impossible,
+    /// There is nothing to wait for.
+    None,
     /// All of them ended before this server LSN, which standbys will soon pass.
     EndedBefore(Lsn),
     /// This transaction may be one, and did not end in time.
@@ -50,19 +53,29 @@ impl OlderWriters {
     pub const TIMEOUT: Duration = Duration::from_secs(5);
 
     /// Waits for the older writers of `heaps`. `source` is the primary. This locks no table.
+    /// `narrow` selects the older ones among the open writers of the changed heaps.
     pub async fn wait(
         source: &mut Connection,
         slot: &str,
         publication: &str,
         heaps: &[u32],
+        narrow: impl FnOnce(&Changes, Xids) -> Xids + Send,
     ) -> Result<Self, PgError> {
         let sql = changed_heaps_sql(source.server_version(), slot, publication);
-        let changed: Vec<u32> = source.query_column(&sql, &[&heaps]).await?;
-        if changed.is_empty() {
-            return Ok(Self::Impossible);
+        let mut changes = Changes::new();
+        for row in source.query(&sql, &[&heaps]).await? {
+            let changed_by = changes.entry(row.get("heap")?).or_default();
+            changed_by.insert(row.get("xid")?);
+        }
+        if changes.is_empty() {
+            let slot = catalog::slot(source, slot).await?;
+            let position = slot.and_then(|it| it.confirmed_flush_lsn);
+            return Ok(position.map_or(Self::None, Self::EndedBefore));
         }
         let deadline = Instant::now() + Self::TIMEOUT;
-        let mut writers = catalog::open_writers(source, &changed).await?;
+        let changed_heaps = Vec::from_iter(changes.keys().copied());
+        let open = catalog::open_writers(source, &changed_heaps).await?;
+        let mut writers = narrow(&changes, open);
         while let Some(&xid) = writers.first() {
             match catalog::open_transaction(source, xid).await? {
                 None => drop(writers.pop_first()),
@@ -76,7 +89,7 @@ impl OlderWriters {
     }
 }
 
-/// Returns a query for those heaps in `$1` that may have older writers. A change by the transaction that created a heap
+/// Returns a query for those heaps in `$1` that may have older writers, with their recent changes. A change by the transaction that created a heap
 /// does not count, because no other transaction could write to the heap yet.
 fn changed_heaps_sql(version: u32, slot: &str, publication: &str) -> String {
     let changes = match version {
@@ -93,7 +106,7 @@ fn changed_heaps_sql(version: u32, slot: &str, publication: &str) -> String {
              UNION ALL SELECT atttypid, t.tableoid FROM pg_attribute WHERE attrelid = t.typrelid) part \
            WHERE refclassid = t.tableoid AND refobjid >= 16384), \
          changes (heap, changed_by) AS ({changes}) \
-         SELECT DISTINCT heap FROM changes JOIN pg_attribute created ON attrelid = heap AND attnum = -1 \
+         SELECT DISTINCT heap, changed_by::text::oid AS xid FROM changes JOIN pg_attribute created ON attrelid = heap AND attnum = -1 \
          WHERE NOT changed_by = created.xmin AND age(changed_by) BETWEEN 0 AND (SELECT age(catalog_xmin) FROM {})",
         with_spares(&quote_literal(publication)),
         current_slot(slot),

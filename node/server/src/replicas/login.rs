@@ -52,7 +52,12 @@ impl ReplicaConfigs for Login {
         config.map_err(|error| error.to_string())
     }
 
-    fn upstream(&self, ReadTarget { replica, source }: &ReadTarget) -> Option<postgres::Config> {
+    fn upstream(
+        &self,
+        ReadTarget {
+            replica, source, ..
+        }: &ReadTarget,
+    ) -> Option<postgres::Config> {
         let is_follower = self
             .consensus
             .state()
@@ -71,7 +76,12 @@ impl ReplicaConfigs for Login {
         config.ok().map(postgres::Config::on_primary)
     }
 
-    fn applied(&self, ReadTarget { replica, source }: &ReadTarget) -> AppliedLog {
+    fn applied(
+        &self,
+        ReadTarget {
+            replica, source, ..
+        }: &ReadTarget,
+    ) -> AppliedLog {
         let state = Arc::clone(&self.consensus.state().borrow());
         let log = self.routes.log(&source.name);
         if let Ok(follower) = state.follower(&replica.name) {

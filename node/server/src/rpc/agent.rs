@@ -210,6 +210,7 @@ impl AgentService {
         Ok(ReadTarget {
             replica: replica.clone(),
             source: source.clone(),
+            needs_source: false,
         })
     }
 

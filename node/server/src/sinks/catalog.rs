@@ -12,7 +12,7 @@ use pgcapture_engine::{
     delivery::schemas::parse_catalog,
     dump::TableName,
     lsn::PgTime,
-    sink::{error::SinkError, rules::Rules},
+    sink::{error::SinkError, request::PublishedName, rules::Rules},
 };
 use pgcapture_proto::{admin::v1::TypeLayout, pgcapture::TableSchema};
 use tokio::time::timeout;
@@ -134,20 +134,27 @@ pub(super) async fn selected_tables(
     .await
 }
 
-/// Returns the name of the published table that is `table` or contains it as a partition. Returns
-/// `table` if there is none.
+/// Returns the name that a table's rows have in the stream. An unpublished table has its own name.
 pub(super) async fn published_name(
     sources: &Sources,
     source: &Source,
     table: &TableName,
-) -> Result<TableName, SourceError> {
+) -> Result<PublishedName, SourceError> {
     if !source.has_database() {
-        return Ok(table.clone());
+        return Ok(PublishedName::Table(table.clone()));
     }
     bounded(async {
         let mut connection = connect(sources, source).await?;
         let ancestor = catalog::published_ancestor(&mut connection, &source.publication, table);
-        Ok(ancestor.await?.unwrap_or_else(|| table.clone()))
+        if let Some(ancestor) = ancestor.await? {
+            return Ok(PublishedName::Table(ancestor));
+        }
+        let partitions =
+            catalog::published_partitions(&mut connection, &source.publication, table).await?;
+        Ok(match partitions.is_empty() {
+            true => PublishedName::Table(table.clone()),
+            false => PublishedName::Partitions(partitions),
+        })
     })
     .await
 }

@@ -29,6 +29,7 @@ use pgcapture_engine::{
         allow::Destination,
         error::SinkError,
         progress::{PROGRESS_KIND, Progress},
+        request::PublishedName,
         settings::Settings,
     },
     tables::pattern::literal,
@@ -246,7 +247,7 @@ impl Host for NodeHost {
         Ok(read.await.map_err(no_stream)?.schemas)
     }
 
-    async fn published_name(&self, table: &TableName) -> Result<TableName, SinkError> {
+    async fn published_name(&self, table: &TableName) -> Result<PublishedName, SinkError> {
         let name = catalog::published_name(&self.services.sources, &self.sink.source, table);
         name.await.map_err(no_stream)
     }

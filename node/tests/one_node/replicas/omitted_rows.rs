@@ -1,10 +1,10 @@
 //! A replica copies a table again when a publication has omitted some of its changes.
 
-use pgcapture_harness::{Result, skip};
+use pgcapture_harness::{Harness, Result, skip};
 use serde_json::Value;
 
 use super::pair::Pair;
-use crate::T;
+use crate::{PROGRAM, T};
 
 const U: &str = "CREATE TABLE u (id int PRIMARY KEY)";
 
@@ -56,6 +56,72 @@ async fn an_administrators_publication_reports_restored_operations_and_schema_me
         pair.until_equal().await?;
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_is_copied_again_when_its_published_schema_overrides_its_row_filter() -> Result<()>
+{
+    for (options, ddl_logs) in [("", ", pgcapture.ddl_logs"), ("--ddl off", "")] {
+        let pair = Pair::of(U, options).await?;
+        let (server, node) = (&pair.harness.server, &pair.harness.node);
+        if server.major() < 15 {
+            return skip("row filters need PostgreSQL 15");
+        }
+        pair.follow("--tables public.u").await?;
+        let publish = format!("CREATE PUBLICATION theirs FOR TABLE u WHERE (id > 10){ddl_logs}");
+        server.sql(&publish).await?;
+        node.run("source set shop --publication theirs").await?;
+        // Wait for a poll of this publication, because the node detects changes by comparing polls.
+        server
+            .sql(
+                "CREATE SCHEMA other; CREATE TABLE other.marker (id int PRIMARY KEY); \
+            ALTER PUBLICATION theirs ADD TABLE other.marker",
+            )
+            .await?;
+        let has_marker = |it: &Value| it["captured_tables"].to_string().contains("other.marker");
+        node.until("source show shop", has_marker).await?;
+        server
+            .sql("INSERT INTO u VALUES (1); ALTER PUBLICATION theirs ADD TABLES IN SCHEMA public")
+            .await?;
+        pair.replica.until("SELECT count(*) FROM u", "1").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_triggers_a_replica_halts_if_it_lacks_a_table_that_joins_with_rows() -> Result<()> {
+    let schema = format!(
+        "{T}; CREATE SCHEMA other; CREATE TABLE other.lookup (id int PRIMARY KEY); INSERT INTO other.lookup VALUES (1)"
+    );
+    let pair = Pair::of(&schema, "--ddl off").await?;
+    pair.follow("").await?;
+    let node = &pair.harness.node;
+    node.run("source set shop --tables 'public.*,other.*'")
+        .await?;
+    pair.until("halted", "PGC-A09").await?;
+    pair.replica
+        .sql("CREATE SCHEMA other; CREATE TABLE other.lookup (id int PRIMARY KEY)")
+        .await?;
+    node.run("replica resume r1").await?;
+    pair.replica.until("TABLE other.lookup", "1").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_moves_into_the_patterns_during_a_pause_is_captured() -> Result<()> {
+    let schema = format!("{T}; CREATE SCHEMA other; CREATE TABLE other.old (id int PRIMARY KEY)");
+    let harness = Harness::of(PROGRAM, &schema).await?;
+    harness.node.run("source pause shop").await?;
+    harness
+        .server
+        .sql("ALTER TABLE other.old SET SCHEMA public")
+        .await?;
+    harness.node.run("source resume shop").await?;
+    let is_captured = |it: &Value| it["captured_tables"].to_string().contains("public.old");
+    harness
+        .node
+        .until("source show shop", is_captured)
+        .await
+        .map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

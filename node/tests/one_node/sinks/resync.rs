@@ -315,6 +315,26 @@ async fn rows_that_arrived_under_a_partitions_name_are_resynced_into_its_parent(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn partitions_that_join_under_their_own_names_are_resynced() -> Result<()> {
+    let schema = "CREATE TABLE first (id int PRIMARY KEY); CREATE SCHEMA other; \
+         CREATE TABLE other.root (id bigint PRIMARY KEY, v text) PARTITION BY LIST (id); \
+         CREATE TABLE t PARTITION OF other.root DEFAULT; INSERT INTO t VALUES (1, 'a'), (2, 'b'); \
+         CREATE PUBLICATION theirs FOR TABLE first";
+    let it = SinkFixture::start(schema).await?;
+    it.server
+        .sql("ALTER PUBLICATION theirs ADD TABLE pgcapture.ddl_logs")
+        .await?;
+    let add = format!(
+        "source set shop --publication theirs\nsink add lake --to $LAKE/lake {JSON} --dump"
+    );
+    it.node.run(&add).await?;
+    it.server
+        .sql("ALTER PUBLICATION theirs ADD TABLE other.root")
+        .await?;
+    it.until_files("lake/public/t", COLUMNS, ROWS_OF_T).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_column_that_is_no_longer_generated_is_resynced() -> Result<()> {
     let schema = "CREATE TABLE t (id bigint PRIMARY KEY, v text GENERATED ALWAYS AS ((id * 2)::text) STORED); INSERT INTO t VALUES (1)";
     let it = SinkFixture::start(schema).await?;

@@ -285,7 +285,8 @@ fn only_a_user_approves_the_dump_of_a_joined_table_without_rules() {
     let request = |table: &str, publication: &str| {
         let (name, publication) = (TableName::public(table), publication.to_owned());
         let stale = StaleTable { name, publication };
-        Request::for_stale(&stale, stale.name.clone(), Lsn(5), &settings).unwrap()
+        let published = crate::sink::request::PublishedName::Table(stale.name.clone());
+        Request::for_stale(&stale, published, Lsn(5), &settings).remove(0)
     };
     assert!(request("users", "shop").is_approved && request("copy", "").is_approved);
     let mut spec = Spec::default();

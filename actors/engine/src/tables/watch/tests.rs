@@ -172,6 +172,15 @@ fn an_older_table_is_added_when_the_event_triggers_could_not_publish_it() {
 }
 
 #[test]
+fn an_older_table_is_added_if_it_was_renamed_just_before_the_first_poll() {
+    let mut harness = Fixture::new(&[(10, "a")]);
+    harness.make(11, "renamed");
+    harness.make(12, "left_out");
+    harness.watch.begin_with_renamed([11].into());
+    assert_eq!(harness.poll().add, names(&["renamed"]));
+}
+
+#[test]
 fn a_table_is_captured_once_it_has_a_key_and_not_when_it_is_refused() {
     let mut harness = Fixture::new(&[(10, "a")]);
     harness.make(11, "keyless");
