@@ -223,7 +223,6 @@ impl TablePoller {
             return Ok(None);
         };
         let filtered = catalog::filtered_tables(connection, name).await?;
-        let filtered: BTreeSet<u32> = filtered.into_iter().collect();
         let waiting = match ddl.is_current() {
             true => waiting_tables(connection, name).await?,
             false => Vec::new(),

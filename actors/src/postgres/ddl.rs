@@ -82,6 +82,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
         include_str!("ddl/writers.sql"),
         include_str!("ddl/losses.sql"),
         include_str!("ddl/partitions.sql"),
+        include_str!("ddl/filters.sql"),
         include_str!("ddl/tables.sql"),
         include_str!("ddl/access.sql"),
         include_str!("ddl/triggers.sql"),

@@ -66,14 +66,20 @@ struct PreviousPoll {
     published_ancestors: BTreeMap<u32, u32>,
     /// Partitioned tables that were not in the publication. If one joins it, the report covers its partitions.
     unpublished_parents: BTreeSet<u32>,
+    /// Partitions that were in the publication themselves.
+    listed_partitions: BTreeSet<u32>,
+    /// See [`PublicationSnapshot::filtered`].
+    filtered: BTreeMap<u32, u32>,
+    /// Whether stored generated columns were published.
+    generated: bool,
 }
 
 /// The state of a publication and of its database's tables at one poll.
 #[derive(Clone, Copy, Debug)]
 pub struct PublicationSnapshot<'a> {
     pub publication: &'a Publication,
-    /// Published tables with a row filter or a column list.
-    pub filtered: &'a BTreeSet<u32>,
+    /// Published tables with a row filter or a column list, and a version that changes with either.
+    pub filtered: &'a BTreeMap<u32, u32>,
     /// Tables that the event triggers failed to publish.
     pub waiting: &'a BTreeSet<u32>,
     /// All tables of the database.
@@ -93,7 +99,8 @@ pub struct Outcome {
     pub add: Vec<TableName>,
     /// Tables that a user has published, or of which the publication now sends more operations, rows or columns. The stream lacks their earlier changes.
     pub joined: Vec<TableName>,
-    /// Partitioned tables or partitions whose earlier changes have another name, because `publish_via_partition_root` was changed.
+    /// Tables that no event trigger reports, and of which logical replicas lack nothing. Their earlier changes have
+    /// another name, or lack generated columns.
     pub relabelled: Vec<TableName>,
     /// The OIDs and names of the partitions that a published table has gained. The stream lacks the rows that a partition had
     /// when it was attached.
@@ -156,10 +163,12 @@ impl TableWatch {
             }
         }
         self.refused.retain(|oid| excluded.contains(oid));
+        let published_ancestors = published_ancestors(found);
         let mut removed = self.previously_captured(found);
         removed.retain(|name| {
-            oids.get(name)
-                .is_some_and(|oid| !captured.contains_key(oid))
+            oids.get(name).is_some_and(|oid| {
+                !captured.contains_key(oid) && !published_ancestors.contains_key(oid)
+            })
         });
         let mut missing = found.coverage.missing.clone();
         missing.retain(|missing| !add.contains(&missing.table));
@@ -170,9 +179,10 @@ impl TableWatch {
         );
         let unpublished = self.note_joined(found, &missing, &add);
         let partial = Partial::of(found);
-        self.note_widened(&partial, &captured);
+        self.note_widened(found, &partial, &captured);
         self.note_relabelled(found, &captured);
-        let published_ancestors = published_ancestors(found);
+        self.note_uncovered(found);
+        self.note_generated(found, &captured);
         let new_partitions = self.note_new_partitions(found, &published_ancestors);
         let first_via_root = self.previous.as_ref().map(|known| known.first_via_root);
         let first_via_root = first_via_root.unwrap_or(found.publication.via_root);
@@ -193,6 +203,9 @@ impl TableWatch {
             via_root: found.publication.via_root,
             published_ancestors,
             unpublished_parents: unpublished_parents(found),
+            listed_partitions: listed_partitions(found),
+            filtered: found.filtered.clone(),
+            generated: found.publication.generated,
         });
         Outcome {
             add,
@@ -273,6 +286,43 @@ impl TableWatch {
         self.relabelled = affected.map(|it| it.name.clone()).collect();
     }
 
+    /// Finds the partitions whose changes now carry their own names, because the table above them has left the publication.
+    fn note_uncovered(&mut self, found: &PublicationSnapshot<'_>) {
+        let publication = found.publication;
+        let before = self.previous.as_ref();
+        let Some(before) = before.filter(|it| it.via_root && publication.via_root) else {
+            return;
+        };
+        let tables: BTreeMap<_, _> = found.tables.iter().map(|it| (it.oid, it)).collect();
+        for (leaf, old_label) in &before.published_ancestors {
+            let leaf = tables.get(leaf).copied();
+            let ancestry = Vec::from_iter(successors(leaf, |it| tables.get(&it.parent?).copied()));
+            let label = ancestry.iter().rfind(|it| publication.holds(it));
+            let has_left = ancestry
+                .iter()
+                .any(|it| it.oid == *old_label && !publication.holds(it));
+            let uncovered =
+                label.filter(|it| has_left && before.listed_partitions.contains(&it.oid));
+            self.relabelled.extend(uncovered.map(|it| it.name.clone()));
+        }
+    }
+
+    /// Finds the tables whose stored generated columns the publication has started to send.
+    fn note_generated(
+        &mut self,
+        found: &PublicationSnapshot<'_>,
+        captured: &BTreeMap<u32, TableName>,
+    ) {
+        if !found.publication.generated || self.previous.as_ref().is_none_or(|it| it.generated) {
+            return;
+        }
+        let has_generated = |it: &&Table| {
+            it.identity.generated != Generated::None && captured.contains_key(&it.oid)
+        };
+        let tables = found.tables.iter().filter(has_generated);
+        self.relabelled.extend(tables.map(|it| it.name.clone()));
+    }
+
     /// Finds the tables that a user has published since the previous poll. Returns the new [`PreviousPoll::unpublished`].
     fn note_joined(
         &mut self,
@@ -305,20 +355,30 @@ impl TableWatch {
         unpublished
     }
 
-    /// Finds the tables of which the publication sends more operations, rows or columns than at the previous poll.
-    fn note_widened(&mut self, now: &Partial, captured: &BTreeMap<u32, TableName>) {
-        let Some(before) = self.previous.as_ref().map(|it| &it.partial) else {
+    /// Finds the tables of which the publication may send more operations, rows or columns than at the previous poll.
+    fn note_widened(
+        &mut self,
+        found: &PublicationSnapshot<'_>,
+        now: &Partial,
+        captured: &BTreeMap<u32, TableName>,
+    ) {
+        let Some(before) = &self.previous else {
             return;
         };
-        let has_more_operations = before
-            .operations
-            .iter()
-            .any(|it| !now.operations.contains(it));
-        let is_wider = |name: &&TableName| {
-            has_more_operations || before.filtered.contains(name) && !now.filtered.contains(name)
-        };
-        self.joined
-            .extend(captured.values().filter(is_wider).cloned());
+        let mut omitted = before.partial.operations.iter();
+        if omitted.any(|it| !now.operations.contains(it)) {
+            self.joined.extend(captured.values().cloned());
+        }
+        let tables: BTreeMap<_, _> = found.tables.iter().map(|it| (it.oid, it)).collect();
+        for (oid, version) in &before.filtered {
+            let table = tables.get(oid).copied();
+            let mut ancestry = successors(table, |it| tables.get(&it.parent?).copied());
+            if found.filtered.get(oid) != Some(version)
+                && ancestry.any(|it| found.publication.holds(it))
+            {
+                self.joined.extend(table.map(|it| it.name.clone()));
+            }
+        }
     }
 
     /// Records tables that the server refused to publish. They are reported from now on and are not
@@ -374,6 +434,16 @@ fn published_ancestors(found: &PublicationSnapshot<'_>) -> BTreeMap<u32, u32> {
         ))
     });
     pairs.collect()
+}
+
+fn listed_partitions(found: &PublicationSnapshot<'_>) -> BTreeSet<u32> {
+    let is_listed = |it: &&Table| it.parent.is_some() && found.publication.holds(it);
+    found
+        .tables
+        .iter()
+        .filter(is_listed)
+        .map(|it| it.oid)
+        .collect()
 }
 
 fn unpublished_parents(found: &PublicationSnapshot<'_>) -> BTreeSet<u32> {
@@ -449,7 +519,7 @@ pub fn add_statement(publication: &str, tables: &[TableName]) -> String {
 impl Partial {
     fn of(found: &PublicationSnapshot<'_>) -> Self {
         let tables = found.tables.iter();
-        let filtered = tables.filter(|table| found.filtered.contains(&table.oid));
+        let filtered = tables.filter(|table| found.filtered.contains_key(&table.oid));
         Self {
             operations: found.publication.omitted_operations(),
             filtered: filtered.map(|table| table.name.clone()).collect(),

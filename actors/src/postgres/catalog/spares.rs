@@ -53,7 +53,8 @@ pub(in crate::postgres) fn publication_names(publication: &str) -> String {
 pub fn publication_tables(version: u32, publication: &str) -> String {
     let view = format!("pg_catalog.pg_publication_tables WHERE pubname = {publication}");
     if version < SINCE {
-        return format!("(SELECT schemaname, tablename FROM {view})");
+        // PostgreSQL 14 lists a partition twice if the publication has both it and its parent.
+        return format!("(SELECT DISTINCT schemaname, tablename FROM {view})");
     }
     let (members, spares) = (spare_members(publication), spares(publication));
     let publications = with_spares(publication);

@@ -3,7 +3,7 @@
 //! Thousands of tables may be polled every few seconds, so they are compared only when their
 //! fingerprint changes.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use pgcapture_engine::{
     dump::TableName,
@@ -461,18 +461,21 @@ pub async fn generated_keys(connection: &mut Connection) -> Result<Vec<TableName
 }
 
 /// Returns the OIDs of a publication's tables that have a row filter or a column list.
+/// Each is mapped to the OID of its entry, which changes when the filter or the list does.
 pub async fn filtered_tables(
     connection: &mut Connection,
     publication: &str,
-) -> Result<Vec<u32>, PgError> {
+) -> Result<BTreeMap<u32, u32>, PgError> {
     if connection.server_version() < SCHEMAS_SINCE {
-        return Ok(Vec::new());
+        return Ok(BTreeMap::new());
     }
-    let sql = "SELECT r.prrelid FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid \
+    let sql = "SELECT r.prrelid, r.oid FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid \
                WHERE p.pubname = $1::name AND (r.prqual IS NOT NULL OR r.prattrs IS NOT NULL) AND NOT EXISTS (\
                  SELECT FROM pg_publication_namespace JOIN pg_class c ON relnamespace = pnnspid \
                  WHERE pnpubid = p.oid AND c.oid = r.prrelid)";
-    connection.query_column(sql, &[&publication]).await
+    let rows = connection.query(sql, &[&publication]).await?;
+    let entry = |row: &Row| Ok((row.get("prrelid")?, row.get("oid")?));
+    rows.iter().map(entry).collect()
 }
 
 /// Returns an expression that is true if column `a` is a key column of a relation with replica

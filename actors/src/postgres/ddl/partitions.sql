@@ -114,11 +114,14 @@ END
 $function$;
 
 -- Reports an attached or detached table that a publication sends both as a partition and on its own. Consumers have its
--- earlier changes under the other name. Replicas lack nothing, because they replay the statement.
+-- earlier changes under the other name. Replicas replay the statement, so they lack nothing unless another row filter
+-- or column list now applies.
 CREATE OR REPLACE FUNCTION pgcapture.report_relabelled(parent oid, child oid)
 RETURNS void LANGUAGE plpgsql AS $function$
 BEGIN
-    PERFORM pgcapture.tell_of_table('table_stale', child, pubname::text) FROM pg_publication p
+    PERFORM CASE WHEN pgcapture.has_filter(p.oid, child || pgcapture.with_ancestors(parent))
+        THEN pgcapture.report_stale(child, pubname::text) ELSE pgcapture.tell_of_table('table_stale', child, pubname::text) END
+    FROM pg_publication p
     WHERE pubviaroot AND (puballtables OR p.oid IN (SELECT pgcapture.listing_publications(pgcapture.with_ancestors(parent))
         INTERSECT SELECT pgcapture.listing_publications(ARRAY[child])));
 END

@@ -401,6 +401,12 @@ BEGIN
         SELECT DISTINCT id FROM tree WHERE CASE WHEN (SELECT relispartition FROM pg_class WHERE oid = id) THEN
             ARRAY(SELECT DISTINCT prrelid FROM pg_publication_rel WHERE prrelid = ANY (pgcapture.with_ancestors(id))) = ARRAY[id]
             AND (is_named OR id IN (SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock'))
+            -- A publication without publish_via_partition_root also sends the partitions of its tables under their own names.
+            OR is_named AND (SELECT relkind = 'r' AND relpersistence = 'p' FROM pg_class WHERE oid = id) AND (
+                SELECT bool_and(NOT pubviaroot OR NOT puballtables AND p.oid NOT IN (
+                    SELECT pgcapture.listing_publications(array_remove(pgcapture.with_ancestors(id), id))))
+                FROM pg_publication p WHERE p.oid = ANY (pgcapture.source_publications())
+                AND (puballtables OR p.oid IN (SELECT pgcapture.listing_publications(pgcapture.with_ancestors(id)))))
         END);
     IF cardinality(ids) > tables_max THEN
         RETURN incomplete;

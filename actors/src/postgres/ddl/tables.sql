@@ -552,6 +552,7 @@ BEGIN
             AND (position(lower(reader) IN words) > 0 OR words ~ '(current|session)_(user|role)')));
     ELSIF TG_TAG IN ('ALTER PUBLICATION', 'DROP PUBLICATION') THEN
         PERFORM set_config('pgcapture.ddl_publications', pgcapture.ddl_publications()::text, true);
+        PERFORM set_config('pgcapture.partition_filters', pgcapture.partition_filters()::text, true);
         -- A publication may have been created without some operations.
         PERFORM pgcapture.check_operations(oid) FROM pg_publication
         WHERE TG_TAG = 'ALTER PUBLICATION' AND oid = ANY (pgcapture.source_publications())
@@ -711,6 +712,7 @@ BEGIN
         PERFORM pgcapture.check_operations(objid) FROM pg_event_trigger_ddl_commands()
         WHERE classid = 'pg_publication'::regclass AND objid = ANY (pgcapture.source_publications());
         PERFORM pgcapture.report_schema_members(NULL::oid);
+        PERFORM pgcapture.check_partition_filters() WHERE NOT pgcapture.is_own_statement(stack);
     ELSIF pgcapture.is_own_statement(stack) THEN
         RETURN;
     ELSIF TG_TAG IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE', 'ALTER FOREIGN TABLE') THEN

@@ -32,7 +32,7 @@ pub(super) async fn catalog(session: &mut Session) -> Result<Catalog, PgError> {
         coverage: evaluate(publication.as_ref(), &requested, &tables),
         publication,
         tables,
-        filtered,
+        filtered: filtered.into_keys().collect(),
         conflicting,
     })
 }

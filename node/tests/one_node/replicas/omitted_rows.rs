@@ -88,6 +88,58 @@ async fn a_table_is_copied_again_when_its_published_schema_overrides_its_row_fil
     Ok(())
 }
 
+/// A partitioned table with the rows 1 and 11.
+const PARTITIONED: &str = "CREATE TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id); \
+    CREATE TABLE leaf PARTITION OF p DEFAULT; INSERT INTO p VALUES (1), (11)";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_is_copied_again_when_another_row_filter_applies_to_it() -> Result<()> {
+    let pair = Pair::of(PARTITIONED, "").await?;
+    let (server, node) = (&pair.harness.server, &pair.harness.node);
+    if server.major() < 15 {
+        return skip("row filters need PostgreSQL 15");
+    }
+    server
+        .sql("CREATE PUBLICATION theirs FOR TABLE p, leaf WHERE (id > 10), pgcapture.ddl_logs")
+        .await?;
+    node.run("source set shop --publication theirs").await?;
+    pair.follow("--whole-schema").await?;
+    let rows = "SELECT string_agg(id::text, ' ' ORDER BY id) FROM leaf";
+    pair.replica.until(rows, "11").await?;
+    for (statement, wanted) in [
+        (
+            "ALTER PUBLICATION theirs SET (publish_via_partition_root = true)",
+            "1 11",
+        ),
+        (
+            "ALTER PUBLICATION theirs SET (publish_via_partition_root = false)",
+            "11",
+        ),
+        ("ALTER PUBLICATION theirs DROP TABLE leaf", "1 11"),
+        (
+            "ALTER PUBLICATION theirs SET (publish_via_partition_root = true); \
+             ALTER PUBLICATION theirs SET TABLE p WHERE (id < 10), leaf, pgcapture.ddl_logs",
+            "1",
+        ),
+        ("ALTER TABLE p DETACH PARTITION leaf", "1 11"),
+    ] {
+        server.sql(statement).await?;
+        pair.replica.until(rows, wanted).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_that_is_listed_beside_its_parent_is_copied_once_on_each_major() -> Result<()> {
+    let pair = Pair::of(PARTITIONED, "").await?;
+    let publish = "CREATE PUBLICATION theirs FOR TABLE p, leaf, pgcapture.ddl_logs";
+    pair.harness.server.sql(publish).await?;
+    let node = &pair.harness.node;
+    node.run("source set shop --publication theirs").await?;
+    pair.follow("--whole-schema").await?;
+    pair.replica.until("SELECT count(*) FROM p", "2").await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn without_triggers_a_replica_halts_if_it_lacks_a_table_that_joins_with_rows() -> Result<()> {
     let schema = format!(

@@ -315,7 +315,8 @@ async fn rows_that_arrived_under_a_partitions_name_are_resynced_into_its_parent(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn partitions_that_join_under_their_own_names_are_resynced() -> Result<()> {
+async fn partitions_under_their_own_names_are_resynced_when_they_join_or_are_renamed() -> Result<()>
+{
     let schema = "CREATE TABLE first (id int PRIMARY KEY); CREATE SCHEMA other; \
          CREATE TABLE other.root (id bigint PRIMARY KEY, v text) PARTITION BY LIST (id); \
          CREATE TABLE t PARTITION OF other.root DEFAULT; INSERT INTO t VALUES (1, 'a'), (2, 'b'); \
@@ -331,7 +332,10 @@ async fn partitions_that_join_under_their_own_names_are_resynced() -> Result<()>
     it.server
         .sql("ALTER PUBLICATION theirs ADD TABLE other.root")
         .await?;
-    it.until_files("lake/public/t", COLUMNS, ROWS_OF_T).await
+    it.until_files("lake/public/t", COLUMNS, ROWS_OF_T).await?;
+    it.server.sql("ALTER TABLE t RENAME TO archive").await?;
+    let rows = ROWS_OF_T.replace("FROM t", "FROM archive");
+    it.until_files("lake/public/archive", COLUMNS, &rows).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

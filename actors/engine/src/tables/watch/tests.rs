@@ -12,7 +12,7 @@ const PUBLICATION: u32 = 50;
 /// A database with one publication.
 struct Fixture {
     publication: Publication,
-    filtered: BTreeSet<u32>,
+    filtered: BTreeMap<u32, u32>,
     waiting: BTreeSet<u32>,
     tables: Vec<Table>,
     selection: TableSpec,
@@ -33,7 +33,7 @@ impl Fixture {
                 oid: PUBLICATION,
                 ..fixtures::publication(&members)
             },
-            filtered: BTreeSet::new(),
+            filtered: BTreeMap::new(),
             waiting: BTreeSet::new(),
             tables: Vec::new(),
             selection: TableSpec::new(&["public.*".to_owned()], &[]),
@@ -216,7 +216,7 @@ fn an_administrators_publication_is_watched_and_never_changed() {
     let mut harness = Fixture::curated(&[(10, "orders"), (11, "users")]);
     harness.make(60, "salaries");
     harness.publication.updates = false;
-    harness.filtered.insert(11);
+    harness.filtered.insert(11, 1);
     // Omissions at the first poll count as intentional.
     assert_eq!(harness.poll(), Outcome::default());
     harness.drop(10);
@@ -244,7 +244,7 @@ fn an_administrators_publication_is_watched_and_never_changed() {
 fn omissions_of_a_managed_publication_are_reported_until_fixed() {
     let mut harness = Fixture::new(&[(10, "a")]);
     harness.publication.updates = false;
-    harness.filtered.insert(10);
+    harness.filtered.insert(10, 1);
     for _ in 0..2 {
         let partial = harness.poll().partial;
         assert_eq!(
@@ -305,7 +305,7 @@ fn a_partition_that_was_published_with_its_parent_has_not_joined() {
 #[test]
 fn a_removed_filter_and_a_restored_operation_are_listed_like_a_published_table() {
     let mut fixture = Fixture::curated(&[(1, "a"), (2, "b")]);
-    fixture.filtered.insert(2);
+    fixture.filtered.insert(2, 1);
     fixture.publication.deletes = false;
     assert!(fixture.poll().joined.is_empty());
     fixture.filtered.clear();
@@ -358,4 +358,46 @@ fn a_partition_is_new_until_it_is_reported_unless_its_rows_keep_their_name_or_it
         it.watch.mark_reported();
         assert!(new_partitions(&mut it).is_empty());
     }
+}
+
+#[test]
+fn a_replaced_filter_is_listed_and_so_is_a_partition_that_stays_published_without_its_filter() {
+    let mut fixture = Fixture::curated(&[(1, "parent"), (2, "leaf")]);
+    fixture.table(1).kind = TableKind::Partitioned;
+    fixture.table(2).parent = Some(1);
+    fixture.filtered.insert(2, 1);
+    fixture.poll();
+    fixture.filtered.insert(2, 2);
+    assert_eq!(fixture.poll().joined, names(&["leaf"]));
+    fixture.watch.mark_reported();
+    assert_eq!(fixture.poll().joined, []);
+    fixture.filtered.clear();
+    fixture.publication.members.remove(&2);
+    let outcome = fixture.poll();
+    assert_eq!(outcome.joined, names(&["leaf"]));
+    assert_eq!(outcome.missing, []);
+}
+
+#[test]
+fn a_partition_is_listed_when_its_parent_leaves_and_it_stays() {
+    let mut fixture = Fixture::curated(&[(1, "parent"), (2, "leaf")]);
+    fixture.publication.via_root = true;
+    fixture.table(1).kind = TableKind::Partitioned;
+    fixture.table(2).parent = Some(1);
+    fixture.poll();
+    assert_eq!(fixture.poll().relabelled, []);
+    fixture.publication.members.remove(&1);
+    assert_eq!(fixture.poll().relabelled, names(&["leaf"]));
+}
+
+#[test]
+fn tables_with_generated_columns_are_listed_when_the_publication_starts_to_send_them() {
+    let mut fixture = Fixture::curated(&[(1, "plain"), (2, "computed")]);
+    fixture.table(2).identity.generated = Generated::Stored;
+    fixture.publication.generated = false;
+    fixture.poll();
+    fixture.publication.generated = true;
+    assert_eq!(fixture.poll().relabelled, names(&["computed"]));
+    fixture.watch.mark_reported();
+    assert_eq!(fixture.poll().relabelled, []);
 }
