@@ -151,17 +151,7 @@ impl TableWatch {
         let captured = found.coverage.captured.iter();
         let captured = captured.filter_map(|it| Some((*oids.get(&it.table)?, it.table.clone())));
         let captured: BTreeMap<u32, TableName> = captured.collect();
-        let (mut excluded, mut add) = (BTreeSet::new(), Vec::new());
-        for name in found.coverage.addable() {
-            let Some(oid) = oids.get(name).copied() else {
-                continue;
-            };
-            if !found.is_ours || self.is_excluded(oid, found) {
-                excluded.insert(oid);
-            } else {
-                add.push(name.clone());
-            }
-        }
+        let (excluded, add) = self.split_addable(found, &oids);
         self.refused.retain(|oid| excluded.contains(oid));
         let published_ancestors = published_ancestors(found);
         let mut removed = self.previously_captured(found);
@@ -222,6 +212,26 @@ impl TableWatch {
             },
             restore_via_root: restore_via_root(found, first_via_root),
         }
+    }
+
+    /// Returns the OIDs of the capturable tables that are deliberately not captured, and the names of those to add.
+    fn split_addable(
+        &self,
+        found: &PublicationSnapshot<'_>,
+        oids: &BTreeMap<&TableName, u32>,
+    ) -> (BTreeSet<u32>, Vec<TableName>) {
+        let (mut excluded, mut add) = (BTreeSet::new(), Vec::new());
+        for name in found.coverage.addable() {
+            let Some(oid) = oids.get(name).copied() else {
+                continue;
+            };
+            if !found.is_ours || self.is_excluded(oid, found) {
+                excluded.insert(oid);
+            } else {
+                add.push(name.clone());
+            }
+        }
+        (excluded, add)
     }
 
     /// Records that the stream has reported the latest [`Outcome::joined`], [`Outcome::relabelled`] and
