@@ -20,6 +20,7 @@ mod replica;
 mod follower;
 
 mod origin_database;
+mod publication_baseline;
 mod readers;
 mod required_ddl;
 mod switch_report;

@@ -19,6 +19,7 @@ pub mod matching;
 
 pub mod pace;
 
+pub mod incomplete_plan;
 pub mod older_writers;
 
 pub mod schedule;

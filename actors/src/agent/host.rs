@@ -16,7 +16,7 @@ use pgcapture_engine::{
         confirm::Origin,
         history::{DeliveryBound, History},
     },
-    tables::coverage::TableSpec,
+    tables::{coverage::TableSpec, watch::Baseline},
 };
 
 use super::probes::Probes;
@@ -52,6 +52,20 @@ pub trait AgentHost: Debug + Send + Sync {
 
     /// Reports a message for operators about newly captured tables.
     fn report_tables(&self, _: String) {}
+
+    /// Returns the publication as an earlier agent last saw it.
+    fn baseline(&self) -> Option<Baseline> {
+        None
+    }
+
+    /// Commits the publication's baseline to the cluster state. Does nothing if it is unchanged or the host cannot store it.
+    ///
+    /// # Errors
+    ///
+    /// After an error, the agent continues, and tries again at its next comparison of the tables.
+    async fn save_baseline(&self, _: &Baseline) -> Result<(), HostError> {
+        Ok(())
+    }
 
     /// Durably records a gap that is an entry of the change log. Recording the same gap again has
     /// no effect, except that it may add the gap's end.

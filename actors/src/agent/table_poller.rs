@@ -127,6 +127,23 @@ impl TablePoller {
         );
     }
 
+    /// Lets the source's next agent find the changes that are made while no node polls. Returns `false` if this must be retried.
+    async fn save_baseline(&self, ddl: DdlCapture) -> bool {
+        let has_triggers = ddl.captured_by() == DdlRecorder::Triggers;
+        let Some(baseline) = self.table_watch().baseline_to_store(has_triggers) else {
+            return true;
+        };
+        let saved = self.parts.host.save_baseline(&baseline).await;
+        if let Err(error) = &saved {
+            tracing::warn!(
+                source = self.parts.spec.source,
+                code = error.error_code.code,
+                "{error}"
+            );
+        }
+        saved.is_ok()
+    }
+
     /// Records a failed comparison, and returns a warning if comparisons have been failing for long.
     fn note_failure(&mut self, cause: &str) -> Option<Diagnostic> {
         debug!(
@@ -223,6 +240,7 @@ impl TablePoller {
             return Ok(None);
         };
         let filtered = catalog::filtered_tables(connection, name).await?;
+        let entries = catalog::publication_entries(connection, name).await?;
         let waiting = match ddl.is_current() {
             true => waiting_tables(connection, name).await?,
             false => Vec::new(),
@@ -230,12 +248,13 @@ impl TablePoller {
         if self.table_watch().is_unpolled() {
             let renamed = catalog::recently_renamed(connection, &self.parts.spec.slot).await?;
             self.table_watch()
-                .begin_with_renamed(BTreeSet::from_iter(renamed));
+                .resume(BTreeSet::from_iter(renamed), self.parts.host.baseline());
         }
         let coverage = coverage_with_all_operations(&publication, wanted, &tables);
         let outcome = self.table_watch().poll(&PublicationSnapshot {
             publication: &publication,
             filtered: &filtered,
+            entries: &entries,
             waiting: &waiting.into_iter().collect(),
             tables: &tables,
             selection: &wanted.selection,
@@ -352,7 +371,7 @@ impl TablePoller {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Updates the status and the warnings. Returns `false` if the partition watch needs another poll.
+    /// Updates the stored baseline, the status and the warnings. Returns `false` if another poll is needed.
     async fn report(
         &self,
         connection: &mut Connection,
@@ -361,6 +380,7 @@ impl TablePoller {
         coverage: &Coverage,
         outcome: &Outcome,
     ) -> Result<bool, PgError> {
+        let is_saved = self.save_baseline(ddl).await;
         let captured = coverage.captured.iter().map(|it| &it.table);
         let captured: BTreeSet<_> = captured.chain(&coverage.unrequested).collect();
         let left_out = outcome.missing.iter().map(|missing| TableLeftOut {
@@ -390,10 +410,10 @@ impl TablePoller {
         ));
         warnings::update(&self.parts, &table_warnings::CODES, found);
         let parts = &self.parts;
-        parts
+        let poll = parts
             .partitions
-            .poll(connection, &parts.spec, &parts.status, ddl.captured_by())
-            .await
+            .poll(connection, &parts.spec, &parts.status, ddl.captured_by());
+        Ok(poll.await? && is_saved)
     }
 }
 

@@ -25,7 +25,7 @@ use super::writer::{Abort, Writer};
 use crate::postgres::{
     ServerError,
     apply::Refill,
-    catalog::{has_pages, may_share_source, published_ancestor},
+    catalog::{may_have_rows, may_share_source, published_ancestor},
     ddl::{may_have_truncated, notice_period, unwatched_membership},
 };
 
@@ -270,7 +270,7 @@ impl Writer<'_> {
         let mut source = upstream.connect().await?;
         match published_ancestor(&mut source, &upstream.publication(), table).await? {
             Some(ancestor) if ancestor != *table => self.mark_stale(&ancestor).await,
-            Some(_) | None if has_pages(&mut source, table).await? => {
+            Some(_) | None if may_have_rows(&mut source, table).await? => {
                 let found = ConflictKind::SchemaMismatch(SchemaMismatch::TableMissing);
                 self.handle_conflict(at, "COPY", table.to_string(), found)
                     .await

@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use pgcapture_engine::{
     cluster::{self, ReplicaKind, TableLayout},
     codes,
-    dump::{ReplicaFacts, older_writers::KnownWriters},
+    dump::{ReplicaFacts, incomplete_plan::IncompletePlan, older_writers::KnownWriters},
     lsn::Lsn,
     slot::history::{History, Server},
 };
@@ -55,8 +55,8 @@ pub trait ReplicaConfigs: Debug + Send + Sync {
     /// A description of the problem with the URL or the secret. It never contains the secret.
     fn config(&self, replica: &cluster::Replica) -> Result<Config, String>;
 
-    /// Returns the connection settings of the source, if the dump source gets its tables from there and this node may connect to it.
-    fn upstream(&self, target: &ReadTarget) -> Option<Config>;
+    /// Returns the connection settings of the source, if the dump source gets its tables from there. The error is like that of [`Self::config`].
+    fn upstream(&self, target: &ReadTarget) -> Option<Result<Config, String>>;
 
     /// Returns the source's history, which maps server LSNs to change log positions.
     fn history(&self, source: &str) -> History;
@@ -174,11 +174,15 @@ impl PostgresReader {
             return Ok(None);
         };
         let source = &target.source;
-        let read = within(SOURCE_TIMEOUT, async {
-            let mut connection = Connection::connect(&config, Replication::Off).await?;
-            let heaps = SourceHeaps::read(&mut connection, &source.publication, tables).await?;
-            Ok((connection, heaps))
-        });
+        let read = async {
+            let config = config.map_err(|cause| source_unchecked(&cause))?;
+            within(SOURCE_TIMEOUT, async {
+                let mut connection = Connection::connect(&config, Replication::Off).await?;
+                let heaps = SourceHeaps::read(&mut connection, &source.publication, tables).await?;
+                Ok((connection, heaps))
+            })
+            .await
+        };
         let (mut connection, heaps) = match read.await {
             Err(error) if !target.needs_source => {
                 tracing::warn!(
@@ -226,14 +230,12 @@ impl PostgresReader {
                 .lookup(replica)
                 .first_missing(&heaps.heaps)
                 .map(|it| &it.name);
-            // A logical replica that has caught up may still be partitioned differently. A standby's position
-            // proves nothing, because it includes WAL that has not been replayed.
-            let has_caught_up = target.replica.is_logical()
-                && found.tables.iter().any(|it| it.layout.planned_at >= wanted);
-            let can_wait = |problem| !target.replica.is_logical() && may_be_lag(problem);
-            let Some(missing) =
-                missing.filter(|_| found.problems.iter().all(can_wait) && !has_caught_up)
-            else {
+            let plan = IncompletePlan {
+                is_logical: target.replica.is_logical(),
+                planned_at: found.tables.iter().map(|it| it.layout.planned_at).max(),
+                problems: found.problems.iter().map(|it| it.error_code).collect(),
+            };
+            let Some(missing) = missing.filter(|_| plan.may_be_lag(wanted)) else {
                 return Ok(found);
             };
             if Instant::now() >= deadline {
@@ -285,22 +287,17 @@ async fn within<T>(
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("no response within {limit:?}"),
     };
-    Err(DumpError {
+    Err(source_unchecked(&cause))
+}
+
+fn source_unchecked(cause: &str) -> DumpError {
+    DumpError {
         error_code: &codes::dump_source::SOURCE_UNCHECKED,
         message: format!(
             "cannot check that a dump source has the source's latest tables and rows: {cause}"
         ),
         retry_policy: RangeRetryPolicy::Retry,
-    })
-}
-
-/// Returns whether a problem with a table would disappear if a lagging standby caught up.
-fn may_be_lag(problem: &DumpError) -> bool {
-    let absent = [
-        codes::dump_source::NOT_PUBLISHED.code,
-        codes::dump_source::TABLE_MISSING.code,
-    ];
-    absent.contains(&problem.error_code.code)
+    }
 }
 
 fn older_writer_error(writer: &OpenTransaction) -> DumpError {

@@ -58,10 +58,11 @@ pub use self::{
     spares::{create_spares_sql, drop_publication_sql, publication_tables},
     standbys::{Standbys, safe_on_standbys, standbys, wake_standbys},
     tables::{
-        current_names, filtered_tables, full_identity_keys, generated_keys, has_pages,
-        mismatched_identities, publication, published_ancestor, published_generated_columns,
-        published_names, published_partitions, published_tables, recently_renamed,
-        tables_fingerprint, unfinished_detaches, unlisted_columns, unselected_tables,
+        current_names, filtered_tables, full_identity_keys, generated_keys, may_have_rows,
+        mismatched_identities, publication, publication_entries, published_ancestor,
+        published_generated_columns, published_names, published_partitions, published_tables,
+        recently_renamed, tables_fingerprint, unfinished_detaches, unlisted_columns,
+        unselected_tables,
     },
     types::{TypeLayout, columns_without_binary, object_names, user_types},
     waits::{

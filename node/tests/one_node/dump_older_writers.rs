@@ -1,5 +1,7 @@
 //! Dumps of tables that joined the publication, or whose types changed, while a transaction was writing to them.
 
+use std::pin::pin;
+
 use pgcapture_harness::{Harness, Result, Server};
 
 use super::{
@@ -114,10 +116,22 @@ async fn a_dump_fails_if_the_source_disconnects_during_the_wait() -> Result<()> 
     source.sql(&rejoin("t")).await?;
     let terminate = "SELECT bool_or(pg_terminate_backend(pid)) IS TRUE FROM pg_stat_activity \
         WHERE pid <> pg_backend_pid() AND query LIKE '%backend_xid = $1::text::xid%'";
-    let refused = harness
-        .node
-        .run("dump start shop --detach --table public.t # 3: PGC-E44");
-    tokio::try_join!(refused, source.until(terminate, "t")).map(drop)
+    // An attempt whose wait ends before the connection is terminated fails with PGC-E43.
+    for _ in 0..20 {
+        let mut refused = pin!(
+            harness
+                .node
+                .run("dump start shop --detach --table public.t # 3: PGC-E4")
+        );
+        let output = tokio::select! {
+            output = &mut refused => output?,
+            terminated = source.until(terminate, "t") => terminated.and(refused.await)?,
+        };
+        if output.stderr.contains("PGC-E44") {
+            return Ok(());
+        }
+    }
+    panic!("no attempt failed with PGC-E44")
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -68,3 +68,35 @@ pub struct SpecChange {
     pub source: String,
     pub options: OptionChanges,
 }
+
+/// A text that is split over the options `NAME-0`, `NAME-1` and so on, because it may be too long for one.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LongOption {
+    pub(super) name: &'static str,
+    pub(super) parts_max: usize,
+}
+
+impl LongOption {
+    /// Returns the changes that store `text`. They unset all parts if the text is empty or too long.
+    pub(super) fn set(self, mut text: &str) -> OptionChanges {
+        let mut options = OptionChanges::new();
+        for name in self.part_names() {
+            let part;
+            (part, text) = text.split_at(text.floor_char_boundary(OPTION_VALUE_BYTES_MAX));
+            options.insert(name, (!part.is_empty()).then(|| part.to_owned()));
+        }
+        if !text.is_empty() {
+            options.values_mut().for_each(|part| *part = None);
+        }
+        options
+    }
+
+    pub(super) fn get(self, options: &Options) -> String {
+        let parts = self.part_names().filter_map(|name| options.get(&name));
+        parts.map(String::as_str).collect()
+    }
+
+    fn part_names(self) -> impl Iterator<Item = String> {
+        (0..self.parts_max).map(move |index| format!("{}-{index}", self.name))
+    }
+}

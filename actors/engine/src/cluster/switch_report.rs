@@ -5,7 +5,7 @@
 //! publication, and is removed when it has been delivered. The report of a failed switch is never due.
 
 use super::{
-    spec::{OPTION_VALUE_BYTES_MAX, OptionChanges, SpecChange, SpecId},
+    spec::{LongOption, SpecChange, SpecId},
     state::State,
 };
 use crate::dump::TableName;
@@ -13,8 +13,11 @@ use crate::dump::TableName;
 /// The kind of the spec that stores the report. The spec is named after the source.
 const KIND: &str = "publication-switch";
 const PUBLICATION: &str = "publication";
-/// The tables are stored as JSON, which is split over this many options. That is enough for about 1,000 tables.
-const PARTS_MAX: usize = 16;
+/// The tables as JSON. There is room for about 1,000.
+const TABLES: LongOption = LongOption {
+    name: "tables",
+    parts_max: 16,
+};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SwitchReport {
@@ -25,27 +28,12 @@ pub struct SwitchReport {
     pub tables: Option<Vec<TableName>>,
 }
 
-fn part_name(index: usize) -> String {
-    format!("tables-{index}")
-}
-
 impl SwitchReport {
     /// Returns the change that stores `report` for a source, or that removes the source's report.
     #[must_use]
     pub fn change(source: &str, report: Option<&Self>) -> SpecChange {
         let json = report.and_then(|it| serde_json::to_string(it.tables.as_ref()?).ok());
-        let (mut rest, mut options) = (json.as_deref().unwrap_or_default(), OptionChanges::new());
-        for index in 0..PARTS_MAX {
-            let part;
-            (part, rest) = rest.split_at(rest.floor_char_boundary(OPTION_VALUE_BYTES_MAX));
-            options.insert(
-                part_name(index),
-                (!part.is_empty()).then(|| part.to_owned()),
-            );
-        }
-        if !rest.is_empty() {
-            options.values_mut().for_each(|part| *part = None);
-        }
+        let mut options = TABLES.set(json.as_deref().unwrap_or_default());
         options.insert(
             PUBLICATION.to_owned(),
             report.map(|it| it.publication.clone()),
@@ -63,10 +51,9 @@ impl State {
     #[must_use]
     pub fn switch_report(&self, source: &str) -> Option<SwitchReport> {
         let options = &self.specs.get(&SpecId::new(KIND, source))?.options;
-        let parts = (0..PARTS_MAX).filter_map(|index| options.get(&part_name(index)));
         Some(SwitchReport {
             publication: options.get(PUBLICATION)?.clone(),
-            tables: serde_json::from_str(&parts.cloned().collect::<String>()).ok(),
+            tables: serde_json::from_str(&TABLES.get(options)).ok(),
         })
     }
 

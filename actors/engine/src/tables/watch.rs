@@ -12,11 +12,13 @@
 //!   it. The exceptions are a table that the event triggers tried to publish, and one that was just renamed.
 //! - Tables are added only to a publication that pgcapture created.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    iter::successors,
-};
+mod baseline;
+mod stale;
 
+use std::collections::{BTreeMap, BTreeSet};
+
+pub use self::baseline::Baseline;
+use self::{baseline::published_ancestors, stale::StaleTables};
 use crate::{
     dump::TableName,
     tables::coverage::{
@@ -36,20 +38,16 @@ pub struct TableWatch {
     previous: Option<PreviousPoll>,
     /// Tables that the server refused to publish.
     refused: BTreeSet<u32>,
-    /// The tables of [`Outcome::joined`], kept until the stream has reported them.
-    joined: BTreeSet<TableName>,
-    /// The tables of [`Outcome::relabelled`], kept until the stream has reported them.
-    relabelled: BTreeSet<TableName>,
-    /// The partitions of [`Outcome::new_partitions`], kept until the stream has reported them.
-    new_partitions: BTreeSet<u32>,
+    /// The publication as it was at the previous poll, which another node may have made.
+    baseline: Option<Baseline>,
+    /// Kept until the stream has reported them.
+    stale: StaleTables,
 }
 
 #[derive(Clone, Debug)]
 struct PreviousPoll {
     /// Tables that were captured.
     captured: BTreeMap<u32, TableName>,
-    /// Tables that were not published, and that the node did not try to add. The value is whether they were selected.
-    unpublished: BTreeMap<u32, bool>,
     /// Capturable tables that are deliberately not captured.
     excluded: BTreeSet<u32>,
     /// Tables that are no longer in an administrator's publication.
@@ -57,21 +55,8 @@ struct PreviousPoll {
     /// The changes that an administrator's publication omitted at the first poll, which count as
     /// intentional.
     intended: Partial,
-    /// The changes that the publication omitted.
-    partial: Partial,
     /// The value of `publish_via_partition_root` at the first poll.
     first_via_root: bool,
-    via_root: bool,
-    /// The highest published ancestor of each partition that has one.
-    published_ancestors: BTreeMap<u32, u32>,
-    /// Partitioned tables that were not in the publication. If one joins it, the report covers its partitions.
-    unpublished_parents: BTreeSet<u32>,
-    /// Partitions that were in the publication themselves.
-    listed_partitions: BTreeSet<u32>,
-    /// See [`PublicationSnapshot::filtered`].
-    filtered: BTreeMap<u32, u32>,
-    /// Whether stored generated columns were published.
-    generated: bool,
 }
 
 /// The state of a publication and of its database's tables at one poll.
@@ -80,6 +65,8 @@ pub struct PublicationSnapshot<'a> {
     pub publication: &'a Publication,
     /// Published tables with a row filter or a column list, and a version that changes with either.
     pub filtered: &'a BTreeMap<u32, u32>,
+    /// The OID of each listed table's entry in the publication. It changes when the table leaves and joins again.
+    pub entries: &'a BTreeMap<u32, u32>,
     /// Tables that the event triggers failed to publish.
     pub waiting: &'a BTreeSet<u32>,
     /// All tables of the database.
@@ -139,9 +126,22 @@ impl TableWatch {
         self.previous.is_none()
     }
 
-    /// Records, before the first poll, the tables that may have been renamed while the node was not polling.
-    pub fn begin_with_renamed(&mut self, renamed: BTreeSet<u32>) {
+    /// Records, before the first poll, the tables that may have been renamed while no node was polling, and the stored
+    /// baseline.
+    pub fn resume(&mut self, renamed: BTreeSet<u32>, baseline: Option<Baseline>) {
         self.renamed = renamed;
+        self.baseline = baseline;
+    }
+
+    /// Returns the baseline that the source's next agent needs. Returns `None` while tables remain to be reported,
+    /// because that agent must then find them again.
+    #[must_use]
+    pub fn baseline_to_store(&self, has_triggers: bool) -> Option<Baseline> {
+        let baseline = self.baseline.as_ref().filter(|_| self.stale.is_empty())?;
+        Some(match has_triggers && !baseline.has_covered_partitions() {
+            true => baseline.without_tables(),
+            false => baseline.clone(),
+        })
     }
 
     /// Compares the current state with the previous poll.
@@ -167,13 +167,12 @@ impl TableWatch {
                 .iter()
                 .map(|table| missing_again(table, found.publication)),
         );
-        let unpublished = self.note_joined(found, &missing, &add);
+        let baseline = Baseline::new(found, &missing, &add);
+        if let Some(before) = &self.baseline {
+            self.stale.find(before, &baseline, found);
+        }
+        self.baseline = Some(baseline);
         let partial = Partial::of(found);
-        self.note_widened(found, &partial, &captured);
-        self.note_relabelled(found, &captured);
-        self.note_uncovered(found);
-        self.note_generated(found, &captured);
-        let new_partitions = self.note_new_partitions(found, &published_ancestors);
         let first_via_root = self.previous.as_ref().map(|known| known.first_via_root);
         let first_via_root = first_via_root.unwrap_or(found.publication.via_root);
         let intended = match self.previous.take() {
@@ -184,24 +183,16 @@ impl TableWatch {
         let is_meant = partial == intended;
         self.previous = Some(PreviousPoll {
             captured,
-            unpublished,
             excluded,
             removed,
             intended,
-            partial: partial.clone(),
             first_via_root,
-            via_root: found.publication.via_root,
-            published_ancestors,
-            unpublished_parents: unpublished_parents(found),
-            listed_partitions: listed_partitions(found),
-            filtered: found.filtered.clone(),
-            generated: found.publication.generated,
         });
         Outcome {
             add,
-            joined: self.joined.iter().cloned().collect(),
-            relabelled: self.relabelled.iter().cloned().collect(),
-            new_partitions,
+            joined: self.stale.joined.iter().cloned().collect(),
+            relabelled: self.stale.relabelled.iter().cloned().collect(),
+            new_partitions: self.stale.named_partitions(found),
             missing,
             made_unlogged: made_unlogged(found),
             keyless: keyless(found),
@@ -237,158 +228,7 @@ impl TableWatch {
     /// Records that the stream has reported the latest [`Outcome::joined`], [`Outcome::relabelled`] and
     /// [`Outcome::new_partitions`].
     pub fn mark_reported(&mut self) {
-        self.joined.clear();
-        self.relabelled.clear();
-        self.new_partitions.clear();
-    }
-
-    fn note_new_partitions(
-        &mut self,
-        found: &PublicationSnapshot<'_>,
-        ancestors: &BTreeMap<u32, u32>,
-    ) -> Vec<(u32, TableName)> {
-        let Some(before) = &self.previous else {
-            return Vec::new();
-        };
-        for (partition, ancestor) in ancestors {
-            let was_published = before.captured.contains_key(partition)
-                || before.published_ancestors.contains_key(partition);
-            let keeps_name = was_published && !found.publication.via_root;
-            let is_moved = before.published_ancestors.get(partition) != Some(ancestor);
-            if is_moved && !keeps_name && !before.unpublished_parents.contains(ancestor) {
-                self.new_partitions.insert(*partition);
-            }
-        }
-        let tables = found
-            .tables
-            .iter()
-            .filter(|it| self.new_partitions.contains(&it.oid));
-        tables.map(|it| (it.oid, it.name.clone())).collect()
-    }
-
-    fn note_relabelled(
-        &mut self,
-        found: &PublicationSnapshot<'_>,
-        captured: &BTreeMap<u32, TableName>,
-    ) {
-        let via_root = found.publication.via_root;
-        if self
-            .previous
-            .as_ref()
-            .is_none_or(|it| it.via_root == via_root)
-        {
-            return;
-        }
-        let tables: BTreeMap<_, _> = found.tables.iter().map(|it| (it.oid, it)).collect();
-        let is_affected = |table: &&Table| {
-            let mut ancestry = successors(Some(*table), |it| tables.get(&it.parent?).copied());
-            match (via_root, table.kind == TableKind::Partitioned) {
-                (true, is_partitioned) => {
-                    (is_partitioned || table.parent.is_some()) && captured.contains_key(&table.oid)
-                }
-                (false, true) => false,
-                (false, false) => {
-                    table.parent.is_some() && ancestry.any(|it| captured.contains_key(&it.oid))
-                }
-            }
-        };
-        let affected = found.tables.iter().filter(is_affected);
-        self.relabelled = affected.map(|it| it.name.clone()).collect();
-    }
-
-    /// Finds the partitions whose changes now carry their own names, because the table above them has left the publication.
-    fn note_uncovered(&mut self, found: &PublicationSnapshot<'_>) {
-        let publication = found.publication;
-        let before = self.previous.as_ref();
-        let Some(before) = before.filter(|it| it.via_root && publication.via_root) else {
-            return;
-        };
-        let tables: BTreeMap<_, _> = found.tables.iter().map(|it| (it.oid, it)).collect();
-        for (leaf, old_label) in &before.published_ancestors {
-            let leaf = tables.get(leaf).copied();
-            let ancestry = Vec::from_iter(successors(leaf, |it| tables.get(&it.parent?).copied()));
-            let label = ancestry.iter().rfind(|it| publication.holds(it));
-            let has_left = ancestry
-                .iter()
-                .any(|it| it.oid == *old_label && !publication.holds(it));
-            let uncovered =
-                label.filter(|it| has_left && before.listed_partitions.contains(&it.oid));
-            self.relabelled.extend(uncovered.map(|it| it.name.clone()));
-        }
-    }
-
-    /// Finds the tables whose stored generated columns the publication has started to send.
-    fn note_generated(
-        &mut self,
-        found: &PublicationSnapshot<'_>,
-        captured: &BTreeMap<u32, TableName>,
-    ) {
-        if !found.publication.generated || self.previous.as_ref().is_none_or(|it| it.generated) {
-            return;
-        }
-        let has_generated = |it: &&Table| {
-            it.identity.generated != Generated::None && captured.contains_key(&it.oid)
-        };
-        let tables = found.tables.iter().filter(has_generated);
-        self.relabelled.extend(tables.map(|it| it.name.clone()));
-    }
-
-    /// Finds the tables that a user has published since the previous poll. Returns the new [`PreviousPoll::unpublished`].
-    fn note_joined(
-        &mut self,
-        found: &PublicationSnapshot<'_>,
-        missing: &[Missing],
-        add: &[TableName],
-    ) -> BTreeMap<u32, bool> {
-        let captured: BTreeSet<_> = found.coverage.captured.iter().map(|it| &it.table).collect();
-        let missing: BTreeSet<_> = missing.iter().map(|it| &it.table).collect();
-        let add: BTreeSet<_> = add.iter().collect();
-        let tables: BTreeMap<_, _> = found.tables.iter().map(|it| (it.oid, it)).collect();
-        let mut unpublished = BTreeMap::new();
-        for table @ Table { oid, name, .. } in found.tables {
-            let mut ancestry = successors(Some(table), |it| tables.get(&it.parent?).copied());
-            if found.publication.holds(table) {
-                // Skip a table that `source set` selected and published in one step: that command reports it.
-                let is_by_user = |was_selected: &bool| {
-                    *was_selected || !captured.contains(name) || found.selection.tables.is_empty()
-                };
-                let before = self
-                    .previous
-                    .as_ref()
-                    .and_then(|it| it.unpublished.get(oid));
-                self.joined
-                    .extend(before.is_some_and(is_by_user).then(|| name.clone()));
-            } else if !add.contains(name) && !ancestry.any(|it| found.publication.holds(it)) {
-                unpublished.insert(*oid, missing.contains(name));
-            }
-        }
-        unpublished
-    }
-
-    /// Finds the tables of which the publication may send more operations, rows or columns than at the previous poll.
-    fn note_widened(
-        &mut self,
-        found: &PublicationSnapshot<'_>,
-        now: &Partial,
-        captured: &BTreeMap<u32, TableName>,
-    ) {
-        let Some(before) = &self.previous else {
-            return;
-        };
-        let mut omitted = before.partial.operations.iter();
-        if omitted.any(|it| !now.operations.contains(it)) {
-            self.joined.extend(captured.values().cloned());
-        }
-        let tables: BTreeMap<_, _> = found.tables.iter().map(|it| (it.oid, it)).collect();
-        for (oid, version) in &before.filtered {
-            let table = tables.get(oid).copied();
-            let mut ancestry = successors(table, |it| tables.get(&it.parent?).copied());
-            if found.filtered.get(oid) != Some(version)
-                && ancestry.any(|it| found.publication.holds(it))
-            {
-                self.joined.extend(table.map(|it| it.name.clone()));
-            }
-        }
+        self.stale = StaleTables::default();
     }
 
     /// Records tables that the server refused to publish. They are reported from now on and are not
@@ -424,47 +264,6 @@ impl TableWatch {
             .cloned()
             .collect()
     }
-}
-
-fn published_ancestors(found: &PublicationSnapshot<'_>) -> BTreeMap<u32, u32> {
-    let tables: BTreeMap<_, _> = found.tables.iter().map(|it| (it.oid, it)).collect();
-    let parent = |table: &Table| tables.get(&table.parent?).copied();
-    let leaves = found
-        .tables
-        .iter()
-        .filter(|it| it.kind == TableKind::Ordinary && it.is_logged);
-    let pairs = leaves.filter_map(|leaf| {
-        let ancestors = successors(parent(leaf), |it| parent(it));
-        Some((
-            leaf.oid,
-            ancestors
-                .filter(|it| found.publication.holds(it))
-                .last()?
-                .oid,
-        ))
-    });
-    pairs.collect()
-}
-
-fn listed_partitions(found: &PublicationSnapshot<'_>) -> BTreeSet<u32> {
-    let is_listed = |it: &&Table| it.parent.is_some() && found.publication.holds(it);
-    found
-        .tables
-        .iter()
-        .filter(is_listed)
-        .map(|it| it.oid)
-        .collect()
-}
-
-fn unpublished_parents(found: &PublicationSnapshot<'_>) -> BTreeSet<u32> {
-    let parents = found
-        .tables
-        .iter()
-        .filter(|it| it.kind == TableKind::Partitioned);
-    parents
-        .filter(|it| !found.publication.holds(it))
-        .map(|it| it.oid)
-        .collect()
 }
 
 /// Omits partitions, whose old rows PostgreSQL sends according to their root's identity. Also omits tables with generated

@@ -193,15 +193,17 @@ pub async fn attached_partitions(
     connection.query_column(&sql, &[&partitions]).await
 }
 
-/// Returns whether a table exists and has had rows.
+/// Returns whether a table or one of its partitions has had rows.
 ///
 /// # Errors
 ///
 /// [`PgError::Server`] if the table is locked for more than a second.
 pub async fn has_had_rows(connection: &mut Connection, table: u32) -> Result<bool, PgError> {
-    let sql = format!("{PROBE_TIMEOUT_SQL}; SELECT pg_relation_size({table}::oid) > 0");
-    let has_pages: Option<bool> = only(connection.simple_query(&sql).await?)?.value()?;
-    Ok(has_pages.unwrap_or_default())
+    let tree = with_partitions(&format!("SELECT {table}::oid"));
+    let sql = format!(
+        "{PROBE_TIMEOUT_SQL}; SELECT EXISTS (SELECT FROM ({tree}) tree WHERE pg_relation_size(id) > 0)"
+    );
+    only(connection.simple_query(&sql).await?)?.value()
 }
 
 /// Returns whether transaction `xid` wrote rows to a table both before and after its command number

@@ -15,7 +15,7 @@ use pgcapture_engine::{
 };
 
 use super::{
-    partitions::with_partitions,
+    partitions::{has_had_rows, with_partitions},
     server::{FLUSH_LSN, flush_lsn},
     slots::current_slot,
     spares::{publication_tables, with_spares},
@@ -31,6 +31,9 @@ const EXCEPT_SINCE: u32 = 190_000;
 /// First version that rejects UPDATE and DELETE if the replica identity contains an unpublished
 /// generated column.
 const GENERATED_CHECKED_SINCE: u32 = 180_000;
+
+/// The SQLSTATE of a statement timeout.
+const QUERY_CANCELED: &str = "57014";
 
 /// Selects all tables except temporary and system tables. Keys are the unique indexes that
 /// PostgreSQL accepts as a replica identity: valid, not deferrable, not partial and without
@@ -306,12 +309,20 @@ pub async fn published_partitions(
     rows.iter().map(published_name).collect()
 }
 
-/// Returns whether a table or one of its partitions has pages, and so may have rows.
-pub async fn has_pages(connection: &mut Connection, table: &TableName) -> Result<bool, PgError> {
-    let tree = with_partitions(BY_NAME);
-    let sql = format!("SELECT EXISTS (SELECT FROM ({tree}) tree WHERE pg_relation_size(id) > 0)");
+/// Returns whether a table may have rows: it or one of its partitions has pages, or is locked by a migration.
+pub async fn may_have_rows(
+    connection: &mut Connection,
+    table: &TableName,
+) -> Result<bool, PgError> {
     let (schema, name) = (table.schema.as_str(), table.table.as_str());
-    connection.query_value(&sql, &[&schema, &name]).await
+    let oids: Vec<u32> = connection.query_column(BY_NAME, &[&schema, &name]).await?;
+    let Some(&oid) = oids.first() else {
+        return Ok(false);
+    };
+    match has_had_rows(connection, oid).await {
+        Err(error) if error.has_sqlstate(QUERY_CANCELED) => Ok(true),
+        found => found,
+    }
 }
 
 /// Returns the tables that may have been renamed or moved to another schema after the slot's position. Both statements
@@ -474,8 +485,22 @@ pub async fn filtered_tables(
                  SELECT FROM pg_publication_namespace JOIN pg_class c ON relnamespace = pnnspid \
                  WHERE pnpubid = p.oid AND c.oid = r.prrelid)";
     let rows = connection.query(sql, &[&publication]).await?;
-    let entry = |row: &Row| Ok((row.get("prrelid")?, row.get("oid")?));
-    rows.iter().map(entry).collect()
+    rows.iter().map(publication_entry).collect()
+}
+
+/// Returns the OIDs of the tables that a publication lists, each with the OID of its entry.
+pub async fn publication_entries(
+    connection: &mut Connection,
+    publication: &str,
+) -> Result<BTreeMap<u32, u32>, PgError> {
+    let sql = "SELECT r.prrelid, r.oid FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid \
+               WHERE p.pubname = $1::name";
+    let rows = connection.query(sql, &[&publication]).await?;
+    rows.iter().map(publication_entry).collect()
+}
+
+fn publication_entry(row: &Row) -> Result<(u32, u32), PgError> {
+    Ok((row.get("prrelid")?, row.get("oid")?))
 }
 
 /// Returns an expression that is true if column `a` is a key column of a relation with replica

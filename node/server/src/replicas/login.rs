@@ -57,7 +57,7 @@ impl ReplicaConfigs for Login {
         ReadTarget {
             replica, source, ..
         }: &ReadTarget,
-    ) -> Option<postgres::Config> {
+    ) -> Option<Result<postgres::Config, String>> {
         let is_follower = self
             .consensus
             .state()
@@ -70,10 +70,8 @@ impl ReplicaConfigs for Login {
         let config =
             self.source_secrets
                 .connection(&source.name, &source.url, source.password.as_ref());
-        let config = config.inspect_err(|error| {
- tracing::warn!(source = source.name, %error, "cannot check a dump's tables on the source");
-});
-        config.ok().map(postgres::Config::on_primary)
+        let config = config.map(postgres::Config::on_primary);
+        Some(config.map_err(|error| error.to_string()))
     }
 
     fn applied(

@@ -23,7 +23,7 @@ use pgcapture_engine::{
         confirm::Origin,
         history::{DeliveryBound, History},
     },
-    tables::coverage::TableSpec,
+    tables::{coverage::TableSpec, watch::Baseline},
 };
 
 use super::{login::connection, secrets::Secrets};
@@ -160,6 +160,22 @@ impl AgentHost for SourceHost {
 
     fn report_tables(&self, text: String) {
         self.shared.events.push(&self.name, text);
+    }
+
+    fn baseline(&self) -> Option<Baseline> {
+        self.consensus
+            .state()
+            .borrow()
+            .publication_baseline(&self.name)
+    }
+
+    async fn save_baseline(&self, baseline: &Baseline) -> Result<(), HostError> {
+        let state = Arc::clone(&self.consensus.state().borrow());
+        let Some(change) = state.baseline_change(&self.name, baseline) else {
+            return Ok(());
+        };
+        self.commit("the publication's baseline", Command::ChangeSpec(change))
+            .await
     }
 
     fn owns_publication(&self) -> bool {

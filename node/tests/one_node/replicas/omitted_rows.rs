@@ -159,6 +159,31 @@ async fn without_triggers_a_replica_halts_if_it_lacks_a_table_that_joins_with_ro
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn without_triggers_a_replica_copies_the_rows_that_the_publication_omitted_during_a_pause()
+-> Result<()> {
+    let schema = format!("{T}; {U}; CREATE TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id)");
+    let pair = Pair::of(&schema, "--ddl off").await?;
+    pair.follow("").await?;
+    let (server, node) = (&pair.harness.server, &pair.harness.node);
+    let is_polled = |it: &Value| it["captured_tables"].to_string().contains("public.p");
+    node.until("source show shop", is_polled).await?;
+    node.run("source pause shop").await?;
+    let create =
+        "CREATE TABLE seeded (id int PRIMARY KEY); CREATE TABLE loaded (id int PRIMARY KEY)";
+    let attach = "ALTER TABLE p ATTACH PARTITION loaded DEFAULT";
+    pair.replica.sql(&format!("{create}; {attach}")).await?;
+    let migration = format!(
+        "{create}; ALTER PUBLICATION pgcapture_shop DROP TABLE u; \
+         INSERT INTO u VALUES (1); INSERT INTO seeded VALUES (2); INSERT INTO loaded VALUES (3); \
+         {attach}; ALTER PUBLICATION pgcapture_shop ADD TABLE u, seeded"
+    );
+    server.sql(&migration).await?;
+    node.run("source resume shop").await?;
+    let sum = "SELECT sum(id) FROM (SELECT id FROM u UNION ALL TABLE seeded UNION ALL TABLE p) it";
+    pair.replica.until(sum, "6").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_table_that_moves_into_the_patterns_during_a_pause_is_captured() -> Result<()> {
     let schema = format!("{T}; CREATE SCHEMA other; CREATE TABLE other.old (id int PRIMARY KEY)");
     let harness = Harness::of(PROGRAM, &schema).await?;

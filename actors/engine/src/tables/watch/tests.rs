@@ -13,6 +13,8 @@ const PUBLICATION: u32 = 50;
 struct Fixture {
     publication: Publication,
     filtered: BTreeMap<u32, u32>,
+    /// Tables that have left the publication and joined it again.
+    rejoined: BTreeSet<u32>,
     waiting: BTreeSet<u32>,
     tables: Vec<Table>,
     selection: TableSpec,
@@ -34,6 +36,7 @@ impl Fixture {
                 ..fixtures::publication(&members)
             },
             filtered: BTreeMap::new(),
+            rejoined: BTreeSet::new(),
             waiting: BTreeSet::new(),
             tables: Vec::new(),
             selection: TableSpec::new(&["public.*".to_owned()], &[]),
@@ -72,9 +75,20 @@ impl Fixture {
     /// Polls once and adds the returned tables to the publication.
     fn poll(&mut self) -> Outcome {
         let coverage = evaluate(Some(&self.publication), &self.selection, &self.tables);
+        let entry = |oid: &u32| {
+            (
+                *oid,
+                oid + if self.rejoined.contains(oid) {
+                    2_000
+                } else {
+                    1_000
+                },
+            )
+        };
         let outcome = self.watch.poll(&PublicationSnapshot {
             publication: &self.publication,
             filtered: &self.filtered,
+            entries: &self.publication.members.iter().map(entry).collect(),
             waiting: &self.waiting,
             tables: &self.tables,
             selection: &self.selection,
@@ -87,6 +101,14 @@ impl Fixture {
             .members
             .extend(added.map(|table| table.oid));
         outcome
+    }
+
+    /// Replaces the watch with one that knows only the stored baseline.
+    fn restart(&mut self, has_triggers: bool) {
+        let json = serde_json::to_string(&self.watch.baseline_to_store(has_triggers)).unwrap();
+        self.watch = TableWatch::default();
+        self.watch
+            .resume(BTreeSet::new(), serde_json::from_str(&json).unwrap());
     }
 
     fn missing(&mut self) -> Vec<TableName> {
@@ -176,7 +198,7 @@ fn an_older_table_is_added_if_it_was_renamed_just_before_the_first_poll() {
     let mut harness = Fixture::new(&[(10, "a")]);
     harness.make(11, "renamed");
     harness.make(12, "left_out");
-    harness.watch.begin_with_renamed([11].into());
+    harness.watch.resume([11].into(), None);
     assert_eq!(harness.poll().add, names(&["renamed"]));
 }
 
@@ -282,7 +304,7 @@ fn a_table_that_a_user_publishes_is_listed_until_the_stream_has_reported_it() {
         fixture.make(60, "new");
         fixture.publication.members.extend([2, 60]);
         for _ in 0..2 {
-            assert_eq!(fixture.poll().joined, names(&["older"]));
+            assert_eq!(fixture.poll().joined, names(&["new", "older"]));
         }
         fixture.watch.mark_reported();
         assert!(fixture.poll().joined.is_empty());
@@ -400,4 +422,77 @@ fn tables_with_generated_columns_are_listed_when_the_publication_starts_to_send_
     assert_eq!(fixture.poll().relabelled, names(&["computed"]));
     fixture.watch.mark_reported();
     assert_eq!(fixture.poll().relabelled, []);
+}
+
+#[test]
+fn a_table_that_left_and_joined_again_between_two_polls_is_listed() {
+    let mut fixture = Fixture::curated(&[(1, "a"), (2, "b")]);
+    fixture.poll();
+    fixture.rejoined.insert(2);
+    assert_eq!(fixture.poll().joined, names(&["b"]));
+}
+
+#[test]
+fn a_new_table_is_not_listed_if_the_node_or_its_schema_publishes_it() {
+    let mut fixture = Fixture::new(&[(1, "a")]);
+    fixture.poll();
+    fixture.make(60, "added");
+    assert_eq!(fixture.poll().add, names(&["added"]));
+    assert_eq!(fixture.poll().joined, []);
+    fixture.publication.schemas.insert("public".to_owned());
+    fixture.make(61, "published_from_the_start");
+    assert_eq!(fixture.poll().joined, []);
+}
+
+#[test]
+fn changes_of_the_tables_are_found_after_a_restart() {
+    let mut fixture = Fixture::curated(&[(1, "root"), (2, "filtered"), (3, "same")]);
+    fixture.table(1).kind = TableKind::Partitioned;
+    fixture.filtered.insert(2, 1);
+    for (oid, table) in [(4, "joined"), (5, "attached"), (u32::MAX, "leaf")] {
+        fixture.make(oid, table);
+    }
+    fixture.table(u32::MAX).parent = Some(1);
+    fixture.poll();
+    fixture.restart(false);
+    assert_eq!(fixture.poll(), Outcome::default());
+    fixture.restart(false);
+    fixture.filtered.clear();
+    fixture.publication.members.insert(4);
+    fixture.table(5).parent = Some(1);
+    let outcome = fixture.poll();
+    assert_eq!(outcome.joined, names(&["filtered", "joined"]));
+    assert_eq!(outcome.new_partitions, [(5, name("attached"))]);
+    assert_eq!(fixture.watch.baseline_to_store(false), None);
+}
+
+#[test]
+fn with_event_triggers_a_restart_finds_the_changes_that_they_do_not_report() {
+    let mut fixture = Fixture::curated(&[(1, "parent"), (2, "leaf")]);
+    fixture.table(1).kind = TableKind::Partitioned;
+    fixture.table(2).parent = Some(1);
+    fixture.publication.via_root = false;
+    fixture.poll();
+    fixture.restart(true);
+    fixture.publication.via_root = true;
+    assert_eq!(fixture.poll().relabelled, names(&["parent"]));
+    fixture.watch.mark_reported();
+    fixture.restart(true);
+    fixture.publication.members.remove(&1);
+    assert_eq!(fixture.poll().relabelled, names(&["leaf"]));
+    fixture.watch.mark_reported();
+    let stored = fixture.watch.baseline_to_store(true);
+    fixture.make(60, "new");
+    fixture.poll();
+    assert_eq!(fixture.watch.baseline_to_store(true), stored);
+}
+
+#[test]
+fn the_baseline_of_another_publication_is_ignored() {
+    let mut fixture = Fixture::curated(&[(1, "a")]);
+    fixture.poll();
+    fixture.restart(false);
+    fixture.publication.oid += 1;
+    fixture.rejoined.insert(1);
+    assert_eq!(fixture.poll(), Outcome::default());
 }
