@@ -83,6 +83,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
         include_str!("ddl/losses.sql"),
         include_str!("ddl/partitions.sql"),
         include_str!("ddl/filters.sql"),
+        include_str!("ddl/dependents.sql"),
         include_str!("ddl/tables.sql"),
         include_str!("ddl/access.sql"),
         include_str!("ddl/triggers.sql"),
@@ -101,7 +102,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 23;
+const VERSION: u32 = 24;
 
 /// The number of event triggers that `ddl/triggers.sql` creates.
 const TRIGGER_COUNT: usize = 9;

@@ -2,6 +2,7 @@
 //! to the node.
 
 mod bad_input;
+mod dependents;
 mod event_triggers;
 mod forgery;
 mod key_order;

@@ -52,7 +52,7 @@ impl State {
         let server = self.history(source)?.server.system_identifier;
         let encode = |baseline: &Baseline| serde_json::to_string(&(server, baseline)).ok();
         let whole = encode(baseline).filter(|it| it.len() <= room);
-        let json = whole.or_else(|| encode(&baseline.without_tables()))?;
+        let json = whole.or_else(|| encode(&baseline.options_only()))?;
         let is_stored = self
             .specs
             .get(&id)
@@ -83,7 +83,8 @@ mod tests {
             "unpublished_parents": [], "covered_partitions": [], "filtered": [[], []],
         });
         let baseline = json!({
-            "publication": 1, "omitted_operations": [], "via_root": true, "generated": false, "tables": tables,
+            "publication": 1, "omitted_operations": [], "via_root": true, "generated": false, "candidates": [],
+            "tables": tables,
         });
         serde_json::from_value(baseline).unwrap()
     }
@@ -120,7 +121,7 @@ mod tests {
     #[test]
     fn the_tables_are_left_out_beyond_either_limit() {
         let mut state = two_nodes(PROTOCOL_JOB_SPECS);
-        let options_only = Some(baseline(0).without_tables());
+        let options_only = Some(baseline(0).options_only());
         assert_eq!(
             add_and_store(&mut state, "large", &baseline(6_000)),
             options_only

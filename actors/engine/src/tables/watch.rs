@@ -167,7 +167,7 @@ impl TableWatch {
                 .iter()
                 .map(|table| missing_again(table, found.publication)),
         );
-        let baseline = Baseline::new(found, &missing, &add);
+        let baseline = Baseline::new(found, &missing, &add, &excluded);
         if let Some(before) = &self.baseline {
             self.stale.find(before, &baseline, found);
         }
@@ -238,15 +238,22 @@ impl TableWatch {
         self.refused.extend(rejected.map(|table| table.oid));
     }
 
-    /// Returns whether a capturable table is deliberately not captured. Before the first poll, the
-    /// only evidence is the OID: a table older than the publication existed when the tables were
-    /// selected, unless it had another name then.
+    /// Returns whether a capturable table is deliberately not captured. Before the first poll, that is assumed of a table
+    /// that is older than the publication, unless the stored baseline or a recent rename shows otherwise.
     fn is_excluded(&self, oid: u32, found: &PublicationSnapshot<'_>) -> bool {
         match &self.previous {
             _ if self.refused.contains(&oid) => true,
             _ if found.waiting.contains(&oid) => false,
             Some(known) => known.excluded.contains(&oid) || known.captured.contains_key(&oid),
-            None => !self.is_new && oid < found.publication.oid && !self.renamed.contains(&oid),
+            None if self.is_new || self.renamed.contains(&oid) => false,
+            None => {
+                let stored = self
+                    .baseline
+                    .as_ref()
+                    .filter(|it| it.publication == found.publication.oid);
+                oid < found.publication.oid
+                    && stored.is_none_or(|it| !it.candidates.0.contains(&oid))
+            }
         }
     }
 

@@ -528,7 +528,7 @@ $function$;
 -- extensions, and objects of this server: publications, subscriptions, user mappings and our own schema.
 CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
--- pgcapture DDL capture, version 23
+-- pgcapture DDL capture, version 24
 DECLARE
     is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
     author text := current_setting('pgcapture.caller_role', true);
@@ -585,7 +585,7 @@ BEGIN
     END IF;
     found := pgcapture.running_statement(stack, TG_TAG, TG_EVENT <> 'sql_drop');
     -- For watch_tables(), which fires next.
-    PERFORM set_config('pgcapture.words', CASE WHEN TG_TAG = 'ALTER TABLE' THEN left(found.words, 10000)
+    PERFORM set_config('pgcapture.words', CASE WHEN TG_TAG IN ('ALTER TABLE', 'ALTER SCHEMA') THEN left(found.words, 10000)
         WHEN TG_TAG ~ '^DROP' THEN right(found.words, 100) ELSE '' END, true);
     IF found.is_member OR is_temporary OR is_apart OR is_drop AND TG_EVENT = 'ddl_command_end'
         -- Nothing has changed, or REFRESH MATERIALIZED VIEW CONCURRENTLY works with tables of its own.
@@ -624,6 +624,8 @@ BEGIN
                 || '(?![[:space:]]+(constraint|primary|unique|foreign|check|default|not|to)(?![^[:space:](,"]))')
         THEN
             PERFORM pgcapture.report_type_users();
+            PERFORM pgcapture.report_hidden_defaults(TG_TAG) WHERE found.words ~* '[[:<:]]add[[:>:]]'
+                AND (TG_TAG = 'ALTER TYPE' OR current_setting('transaction_isolation') <> 'read committed');
         END IF;
         IF TG_TAG = 'CREATE INDEX' THEN
             effects := effects || jsonb_build_object('exact', pgcapture.exact_index(found.statement));

@@ -453,32 +453,6 @@ BEGIN
 END
 $function$;
 
--- Reports the tables that store values of the altered types, also inside domains, arrays, ranges and other composite types.
--- Replicas repeat the statement, but the values that consumers have received are outdated.
-CREATE OR REPLACE FUNCTION pgcapture.report_type_users()
-RETURNS void LANGUAGE plpgsql AS $function$
-DECLARE
-    id oid;
-    ids oid[];
-BEGIN
-    FOR id IN WITH RECURSIVE used (type_id, table_id) AS (
-            SELECT coalesce((SELECT reltype FROM pg_class WHERE tableoid = classid AND oid = objid), objid), NULL::oid
-            FROM pg_event_trigger_ddl_commands() WHERE classid IN ('pg_type'::regclass, 'pg_class'::regclass)
-            UNION
-            SELECT dependent.* FROM used, LATERAL (
-                SELECT coalesce(reltype, objid), CASE WHEN relkind = 'r' AND relpersistence = 'p' THEN c.oid END
-                FROM pg_depend LEFT JOIN pg_class c ON c.tableoid = classid AND c.oid = objid
-                WHERE refclassid = 'pg_type'::regclass AND refobjid = type_id
-                AND (classid = 'pg_type'::regclass OR objsubid > 0) OFFSET 0) dependent)
-        SELECT table_id FROM used WHERE table_id IS NOT NULL
-    LOOP
-        PERFORM pgcapture.tell_of_table('table_stale', id, ''::text);
-        ids := ids || id;
-    END LOOP;
-    PERFORM pgcapture.note_writers(ids);
-END
-$function$;
-
 -- Returns the table of an ALTER TABLE, followed by the descendants that its SET EXPRESSION also changes.
 CREATE OR REPLACE FUNCTION pgcapture.altered_tables(id oid, words text)
 RETURNS oid[] LANGUAGE plpgsql STABLE AS $function$
@@ -715,6 +689,8 @@ BEGIN
         PERFORM pgcapture.check_partition_filters() WHERE NOT pgcapture.is_own_statement(stack);
     ELSIF pgcapture.is_own_statement(stack) THEN
         RETURN;
+    ELSIF TG_TAG = 'ALTER SCHEMA' AND words !~* '[[:<:]]owner[[:space:]]+to[[:>:]]' THEN
+        PERFORM pgcapture.report_renamed_schema();
     ELSIF TG_TAG IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE', 'ALTER FOREIGN TABLE') THEN
         FOR id IN SELECT DISTINCT objid FROM pg_event_trigger_ddl_commands()
             WHERE object_type = 'table' AND schema_name NOT IN ('pg_temp', 'pgcapture') AND NOT in_extension

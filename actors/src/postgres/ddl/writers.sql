@@ -36,7 +36,15 @@ BEGIN
 END
 $function$;
 
--- Makes replicas copy each table again once its recorded writers have ended.
+-- Records the other transactions that have run DDL when some types change, in state of kind `migration`. Such a transaction
+-- may have written rows to a table or a column that uses one of the types, but is not visible yet.
+CREATE OR REPLACE FUNCTION pgcapture.note_migrations(types oid[])
+RETURNS void LANGUAGE sql AS $function$
+    INSERT INTO pgcapture.ddl_state (kind, object, owned_since)
+    SELECT 'migration', unnest(types), writer FROM pgcapture.open_writers() WHERE id = 'pgcapture.ddl_logs'::regclass
+$function$;
+
+-- Makes replicas copy each table again once its recorded writers, or the migration that made it use a changed type, have ended.
 CREATE OR REPLACE FUNCTION pgcapture.report_late_writers()
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
@@ -51,6 +59,16 @@ BEGIN
         ELSE
             PERFORM pgcapture.send_stale(noted.oid, ''::text, true);
             PERFORM pgcapture.forget_rows(noted.rows);
+        END IF;
+    END LOOP;
+    FOR noted IN SELECT object, owned_since, ctid, owned_since IN (SELECT writer FROM pgcapture.open_writers()) AS is_open
+        FROM pgcapture.ddl_state WHERE kind = 'migration'
+    LOOP
+        IF noted.is_open THEN
+            PERFORM set_config('pgcapture.postponed', 'on', true);
+        ELSE
+            PERFORM pgcapture.send_stale(id, ''::text, true) FROM unnest(pgcapture.type_users(ARRAY[noted.object], noted.owned_since)) id;
+            PERFORM pgcapture.forget_rows(ARRAY[noted.ctid]);
         END IF;
     END LOOP;
 END

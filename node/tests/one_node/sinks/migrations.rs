@@ -50,6 +50,37 @@ async fn partition_maintenance_causes_only_the_necessary_resyncs_on_each_major()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_the_tables_of_renamed_schemas_are_reported_and_resynced_on_each_major() -> Result<()>
+{
+    let it =
+        dumped("CREATE TABLE t (id bigint PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'blue')")
+            .await?;
+    let next = "CREATE SCHEMA green; CREATE TABLE green.t (id bigint PRIMARY KEY, v text) PARTITION BY LIST (id); \
+         CREATE TABLE green.leaf PARTITION OF green.t DEFAULT; INSERT INTO green.t VALUES (2, 'green'); \
+         CREATE TABLE green.private (id int); CREATE ROLE other";
+    it.server.sql(next).await?;
+    it.node
+        .run("source set shop --tables 'public.t,green.t'")
+        .await?;
+    let swap = "ALTER SCHEMA public OWNER TO other; ALTER SCHEMA public RENAME TO blue; ALTER SCHEMA green RENAME TO public";
+    it.server.sql(swap).await?;
+    it.until_files("lake/public/t", COLUMNS, "SELECT 2, 'green'")
+        .await?;
+    let tail = it
+        .node
+        .run("tail shop --from earliest --exit-at-end")
+        .await?;
+    let counts = ["blue.t", "public.t", "public.leaf", "public.private"].map(|name| {
+        tail.stderr
+            .lines()
+            .filter(|line| line.contains(name))
+            .count()
+    });
+    assert_eq!(counts, [1, 1, 0, 0], "{tail:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rows_that_change_while_the_key_is_dropped_are_resynced() -> Result<()> {
     let schema = "CREATE TABLE t (id bigint PRIMARY KEY, v text); INSERT INTO t SELECT n, n FROM generate_series(1, 5) n";
     let it = dumped(schema).await?;

@@ -22,6 +22,9 @@ pub struct Baseline {
     pub(super) omitted_operations: BTreeSet<String>,
     pub(super) via_root: bool,
     pub(super) generated: bool,
+    /// Unpublished tables that are older than pgcapture's own publication, and were not left out on purpose. Each is
+    /// added once it is selected and has a key.
+    pub(super) candidates: Oids,
     /// `None` if they were not stored.
     pub(super) tables: Option<Tables>,
 }
@@ -49,11 +52,12 @@ pub(super) struct Tables {
 }
 
 impl Baseline {
-    /// `add` lists the tables that the node is about to publish.
+    /// `add` lists the tables that the node is about to publish, and `excluded` those that it deliberately does not.
     pub(super) fn new(
         found: &PublicationSnapshot<'_>,
         missing: &[Missing],
         add: &[TableName],
+        excluded: &BTreeSet<u32>,
     ) -> Self {
         let publication = found.publication;
         let captured = BTreeSet::from_iter(found.coverage.captured.iter().map(|it| &it.table));
@@ -64,11 +68,17 @@ impl Baseline {
             filtered: OidMap(found.filtered.clone()),
             ..Tables::default()
         };
+        let mut candidates = Oids::default();
         for table @ Table { oid, name, .. } in found.tables {
             let is_listed = publication.holds(table);
             let is_covered = tree.ancestry(*oid).skip(1).any(|it| publication.holds(it));
             let is_unpublished = !is_listed && !is_covered && !add.contains(name);
+            let is_older = found.is_ours && *oid < publication.oid;
             let sets = [
+                (
+                    &mut candidates,
+                    is_older && !is_listed && !is_covered && !excluded.contains(oid),
+                ),
                 (&mut tables.captured, captured.contains(name)),
                 (
                     &mut tables.missing,
@@ -102,17 +112,27 @@ impl Baseline {
                 .collect(),
             via_root: publication.via_root,
             generated: publication.generated,
+            candidates,
             tables: Some(tables),
         }
     }
 
     /// Returns a baseline of constant size, which detects only changes of the publication's options.
     #[must_use]
-    pub fn without_tables(&self) -> Self {
+    pub fn options_only(&self) -> Self {
         Self {
             omitted_operations: self.omitted_operations.clone(),
+            candidates: Oids::default(),
             tables: None,
             ..*self
+        }
+    }
+
+    /// Returns a baseline that does not change when tables are created.
+    pub(super) fn without_tables(&self) -> Self {
+        Self {
+            candidates: self.candidates.clone(),
+            ..self.options_only()
         }
     }
 

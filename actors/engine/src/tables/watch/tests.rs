@@ -496,3 +496,21 @@ fn the_baseline_of_another_publication_is_ignored() {
     fixture.rejoined.insert(1);
     assert_eq!(fixture.poll(), Outcome::default());
 }
+
+#[test]
+fn an_older_table_that_becomes_capturable_during_a_restart_is_added() {
+    let mut fixture = Fixture::new(&[(1, "a"), (2, "removed")]);
+    for (oid, table) in [(3, "moved"), (4, "keyless"), (5, "left_out")] {
+        fixture.make(oid, table);
+    }
+    fixture.table(3).name.schema = "staging".to_owned();
+    fixture.table(4).identity = Identity::default();
+    fixture.poll();
+    fixture.restart(true);
+    fixture.publication.members.remove(&2);
+    fixture.table(3).name = name("moved");
+    fixture.table(4).identity.primary = Key::Usable;
+    let mut added = fixture.poll().add;
+    added.sort();
+    assert_eq!(added, names(&["keyless", "moved"]));
+}
