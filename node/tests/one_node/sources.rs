@@ -128,6 +128,8 @@ async fn a_failed_removal_reports_whether_the_slot_remains() -> Result<()> {
     node.run("source rm shop --yes # 3: forbidden … was dropped … stays paused")
         .await?;
     node.until_state(SOURCE, "paused").await?;
+    node.run("source add shop --url $URL --tables 'public.*' # already exists and is paused")
+        .await?;
 
     server.sql(&forbid_if("false")).await?;
     node.run("source rm shop --yes").await?;

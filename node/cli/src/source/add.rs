@@ -158,10 +158,15 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
         view.captured_tables = plan.tables;
     }
     if !global.quiet {
-        output::stderr(&format!(
-            "source {} is being captured; see it with: pgcapture tail {}\n",
-            view.name, view.name
-        ));
+        let name = &view.name;
+        output::stderr(&match view.paused {
+            true => format!(
+                "source {name} already exists and is paused; see its state with: pgcapture source show {name}\n"
+            ),
+            false => {
+                format!("source {name} is being captured; see it with: pgcapture tail {name}\n")
+            }
+        });
     }
     Ok(output::one(global, &view)?)
 }
@@ -293,7 +298,7 @@ fn show_plan(
     let mut out = checks.lines();
     let will_run = !dry_run && checks.fail_on_errors().is_ok();
     if sql.is_empty() {
-        out.push_str("nothing to create: the publication and the slot already exist\n");
+        out.push_str("nothing to create on the source\n");
     } else {
         let verb = if will_run { "runs" } else { "would run" };
         out.push_str(&format!(
