@@ -108,6 +108,14 @@ impl SchemaTracker {
             (None, Some(None)) => restrict_to_row(&unknown_table(name), row),
             (None, None) => return RowSchema::NeedsCatalog,
         };
+        // Without event triggers, only this shows that a table was renamed. Another table may have taken its former name.
+        if sent.oid != 0
+            && self
+                .get(row.schema, row.table)
+                .is_none_or(|it| it.sent.oid != sent.oid)
+        {
+            self.forget_if(|it| it.recorded.is_none() && it.sent.oid == sent.oid);
+        }
         self.insert(Tracked {
             sent: sent.clone(),
             recorded,
@@ -224,14 +232,17 @@ impl SchemaTracker {
     /// Forgets the former names of the tables in `recorded`, and all partitions. Statements do not record
     /// the schemas of all partitions, so any statement may have changed them.
     fn forget_outdated(&mut self, recorded: &[TableSchema]) {
-        let is_outdated = |sent: &TableSchema| {
+        self.forget_if(|Tracked { sent, .. }| {
             let is_renamed = |it: &TableSchema| {
                 it.oid == sent.oid && (&it.schema, &it.table) != (&sent.schema, &sent.table)
             };
             sent.partition || recorded.iter().any(is_renamed)
-        };
+        });
+    }
+
+    fn forget_if(&mut self, is_outdated: impl Fn(&Tracked) -> bool) {
         for tables in self.tables.values_mut() {
-            let outdated = tables.extract_if(.., |_, tracked| is_outdated(&tracked.sent));
+            let outdated = tables.extract_if(.., |_, tracked| is_outdated(tracked));
             self.column_count -= outdated.map(|(_, it)| it.size()).sum::<usize>();
         }
         self.tables.retain(|_, tables| !tables.is_empty());

@@ -81,6 +81,42 @@ async fn only_the_tables_of_renamed_schemas_are_reported_and_resynced_on_each_ma
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_resync_of_swapped_schemas_ends_with_and_without_event_triggers() -> Result<()> {
+    let schema = |name: &str, id: u32| {
+        let tables = ["t", "u", "w"].map(|table| {
+            format!("CREATE TABLE {name}.{table} (id bigint PRIMARY KEY, v text); INSERT INTO {name}.{table} VALUES ({id}, '{name}')")
+        });
+        tables.join("; ")
+    };
+    let it = SinkFixture::start(&format!(
+        "{}; CREATE SCHEMA green; {}",
+        schema("public", 1),
+        schema("green", 2)
+    ))
+    .await?;
+    it.node
+        .run(&format!(
+            "source set shop --tables '*.*'\nsink add lake --to $LAKE/lake {JSON} --dump"
+        ))
+        .await?;
+    it.server
+        .sql("ALTER SCHEMA public RENAME TO blue; ALTER SCHEMA green RENAME TO public")
+        .await?;
+    it.until_files("lake/public/t", COLUMNS, "SELECT 2, 'green'")
+        .await?;
+    until_settled(&it.node, "lake").await?;
+
+    it.node.run("source ddl remove shop").await?;
+    it.server
+        .sql("ALTER SCHEMA public RENAME TO old; ALTER SCHEMA blue RENAME TO public")
+        .await?;
+    it.node.run("sink resync lake --detach").await?;
+    it.until_files("lake/public/t", COLUMNS, "SELECT 1, 'public'")
+        .await?;
+    until_settled(&it.node, "lake").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rows_that_change_while_the_key_is_dropped_are_resynced() -> Result<()> {
     let schema = "CREATE TABLE t (id bigint PRIMARY KEY, v text); INSERT INTO t SELECT n, n FROM generate_series(1, 5) n";
     let it = dumped(schema).await?;

@@ -40,7 +40,9 @@ impl Recorded {
             None => Statement::parse(&row.text("query").unwrap_or_default(), effects.dropped),
         };
         let is_drop = matches!(statement, Statement::Drop(_));
-        if effects.schemas.is_none() && !effects.schemas_incomplete && !is_drop {
+        let is_incomplete =
+            effects.schemas_incomplete || matches!(statement, Statement::RenameSchema { .. });
+        if effects.schemas.is_none() && !is_incomplete && !is_drop {
             return None;
         }
         let published = effects.schemas.iter().flatten().flat_map(|table| {
@@ -53,7 +55,7 @@ impl Recorded {
             published,
             schemas: tables.map(|table| table.into_schema(Origin::Ddl)).collect(),
             enums: effects.enums,
-            is_incomplete: effects.schemas_incomplete,
+            is_incomplete,
             statement,
         })
     }

@@ -92,6 +92,26 @@ fn a_user_defined_type_of_another_database_describes_no_row() {
 }
 
 #[test]
+fn a_name_is_looked_up_again_once_its_table_appears_under_another_name() {
+    let (mut tracker, row) = (SchemaTracker::default(), insert(&["id"]));
+    sent(&mut tracker, &row, &catalog(&["id"]));
+    let renamed = TableSchema {
+        table: "old".to_owned(),
+        ..table(Origin::Catalog, &["id"])
+    };
+    let later = [(TableName::public("old"), Some(renamed))].into();
+    sent(
+        &mut tracker,
+        &Change {
+            table: "old",
+            ..insert(&["id"])
+        },
+        &later,
+    );
+    assert_eq!(tracker.row(&row, &Catalog::new()), RowSchema::NeedsCatalog);
+}
+
+#[test]
 fn the_catalog_is_read_for_the_first_row_only() {
     let (mut tracker, none) = (SchemaTracker::default(), Catalog::new());
     let first = insert(&["id", "a"]);
