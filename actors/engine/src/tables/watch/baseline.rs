@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::PublicationSnapshot;
+use super::snapshot::PublicationSnapshot;
 use crate::{
     dump::TableName,
     tables::coverage::{Missing, Table, TableKind},

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    PublicationSnapshot,
     baseline::{Baseline, Tables, Tree},
+    snapshot::PublicationSnapshot,
 };
 use crate::{
     dump::TableName,

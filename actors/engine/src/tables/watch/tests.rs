@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::tables::coverage::{
-    Identity, Key, TableKind, evaluate,
+    Identity, Key, TableKind, TableSpec, evaluate,
     fixtures::{self, name},
 };
 
