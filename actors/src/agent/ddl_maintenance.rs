@@ -4,7 +4,7 @@ use pgcapture_engine::codes::{
     source::{DDL_MISSING, DDL_OUTDATED, NAME},
     source_ddl::DDL_ALTERED,
 };
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::{host::CaptureSpec, parts::PipelineParts, status::Diagnostic, warnings};
 use crate::postgres::{
@@ -12,7 +12,8 @@ use crate::postgres::{
     catalog::pglogical::selection_of_slot,
     ddl::{
         DdlCapture, DdlRecorder, are_triggers_altered, ddl_capture, empty_spares,
-        maintain_ddl_capture, set_patterns_sql, trigger_setting_resets, update_ddl_capture,
+        maintain_ddl_capture, recover_ddl_state, set_patterns_sql, trigger_setting_resets,
+        update_ddl_capture,
     },
     ddl_preflight::{Installation, sample_installation},
 };
@@ -42,6 +43,24 @@ pub(super) async fn run(
             Ok(false)
         }
         Err(error) => Err(error),
+    }
+}
+
+/// Recovers the state of the event triggers before the slot is read. A rejection by the server must not stop capture.
+pub(super) async fn recover(
+    parts: &PipelineParts,
+    connection: &mut Connection,
+) -> Result<(), PgError> {
+    match recover_ddl_state(connection, &parts.spec.publication).await {
+        Err(PgError::Server(error)) => {
+            warn!(
+                source = parts.spec.source,
+                %error,
+                "cannot check the state of the event triggers; if PostgreSQL has just crashed or failed over, verify the replicas"
+            );
+            Ok(())
+        }
+        result => result,
     }
 }
 

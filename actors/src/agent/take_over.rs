@@ -31,6 +31,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info};
 
 use super::{
+    ddl_maintenance,
     error::AgentError,
     follow_history::HistoryCheck,
     free_slot,
@@ -163,6 +164,7 @@ impl TakeOver<'_> {
             self.check_publication_was_dropped(&probe, is_new)?;
             return Err(declare_open(parts, self.publisher, Lost::publication(spec)).await);
         };
+        ddl_maintenance::recover(parts, &mut self.connection).await?;
         let (history, connection) = (
             self.history.clone().unwrap_or_default(),
             &mut self.connection,

@@ -102,7 +102,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 24;
+const VERSION: u32 = 25;
 
 /// The number of event triggers that `ddl/triggers.sql` creates.
 const TRIGGER_COUNT: usize = 9;
@@ -483,6 +483,20 @@ pub async fn maintain_ddl_capture(
     connection
         .query_value(sql, &[&publication, &has_replicas])
         .await
+}
+
+/// Replaces the state of the event triggers if a crash or failover has lost it. Call this before the slot advances. Does
+/// nothing without current triggers, or on a standby.
+pub async fn recover_ddl_state(
+    connection: &mut Connection,
+    publication: &str,
+) -> Result<(), PgError> {
+    if !ddl_capture(connection, publication).await?.is_current() {
+        return Ok(());
+    }
+    // The agent may itself be the synchronous standby.
+    let sql = "SET LOCAL synchronous_commit = off; SELECT pgcapture.recover_state() WHERE NOT pg_is_in_recovery()";
+    connection.batch_execute(sql).await
 }
 
 /// Prepares the event triggers of the database that takes over in a switchover, so that they

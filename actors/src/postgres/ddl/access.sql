@@ -135,6 +135,22 @@ BEGIN
 END
 $function$;
 
+-- For the node: a crash or failover empties pgcapture.ddl_state, which the absence of the kind `intact` shows. Whatever is newer
+-- than a slot's catalog_xmin may then be unreported. That limit moves with the slot, so the node calls this before it reads.
+CREATE OR REPLACE FUNCTION pgcapture.recover_state()
+RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET lock_timeout = '1s' AS $function$
+DECLARE
+    since xid;
+BEGIN
+    IF NOT EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'intact') THEN
+        SELECT catalog_xmin INTO since FROM pg_replication_slots WHERE database = current_database()
+        ORDER BY age(catalog_xmin) DESC NULLS LAST LIMIT 1;
+        PERFORM pgcapture.recover_files(since), pgcapture.recover_migrations(since);
+        INSERT INTO pgcapture.ddl_state (kind) VALUES ('intact');
+    END IF;
+END
+$function$;
+
 -- For the node: catches up with changes that fire no event trigger. If a lock was in the way, pgcapture.postponed is on
 -- afterwards.
 CREATE OR REPLACE FUNCTION pgcapture.maintain(publication_name text, has_replicas boolean)
@@ -169,11 +185,11 @@ BEGIN
         WHERE pgcapture.run_own(format('LOCK TABLE ONLY %s IN SHARE UPDATE EXCLUSIVE MODE NOWAIT; LOCK TABLE ONLY %1$s',
             kept.oid::regclass), false);
     END LOOP;
-    PERFORM pgcapture.recover_files();
+    PERFORM pgcapture.recover_state();
     members := pgcapture.published_parents(id);
     PERFORM pgcapture.check_files(members, has_replicas);
     PERFORM pgcapture.note_files(members);
-    PERFORM pgcapture.report_late_writers();
+    PERFORM pgcapture.finish_type_changes();
     FOR kept IN SELECT DISTINCT kind, relation::oid, c.oid IS NULL OR kind = 'file' AND NOT relispartition AS is_gone,
             kind = 'file' AND value <> relfilenode::text AS has_new_file
         FROM pgcapture.ddl_state LEFT JOIN pg_class c ON c.oid = relation WHERE relation IS NOT NULL ORDER BY 2
@@ -266,6 +282,7 @@ REVOKE ALL ON ALL FUNCTIONS IN SCHEMA pgcapture FROM public;
 GRANT USAGE ON SCHEMA pgcapture TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.set_patterns(text, jsonb) TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.take_over(text, jsonb) TO public;
+GRANT EXECUTE ON FUNCTION pgcapture.recover_state() TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.maintain(text, boolean) TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.empty_spares(text) TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.waiting_tables(text) TO public;
@@ -283,7 +300,7 @@ BEGIN
     -- Earlier versions wrote no such row. Their other rows show that the state has not been lost.
     INSERT INTO pgcapture.ddl_state (kind)
     SELECT 'intact' FROM pgcapture.ddl_state WHERE kind = 'owner' EXCEPT SELECT kind FROM pgcapture.ddl_state;
-    PERFORM pgcapture.recover_files();
+    PERFORM pgcapture.recover_state();
     PERFORM pgcapture.update_readers();
     DELETE FROM pgcapture.ddl_state WHERE kind = 'owner' AND object IS NULL;
     PERFORM pgcapture.remember_owners(true);

@@ -18,20 +18,35 @@ BEGIN
 END
 $function$;
 
--- Reports the tables that use the altered types. Replicas repeat the statement, but the values that consumers have received
--- are outdated.
-CREATE OR REPLACE FUNCTION pgcapture.report_type_users()
+-- Reports the tables that use the altered types, because the values that consumers have received are outdated. Replicas repeat
+-- the statement, and copy a table only if they may receive more of its rows in the earlier form.
+CREATE OR REPLACE FUNCTION pgcapture.report_type_users(tag text, words text)
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     types constant oid[] := ARRAY(
-        SELECT coalesce((SELECT reltype FROM pg_class WHERE tableoid = classid AND oid = objid), objid)
+        SELECT DISTINCT coalesce((SELECT reltype FROM pg_class WHERE tableoid = classid AND oid = objid), objid)
         FROM pg_event_trigger_ddl_commands() WHERE classid IN ('pg_type'::regclass, 'pg_class'::regclass));
     ids constant oid[] := pgcapture.type_users(types, NULL::xid);
+    label_verb text;
+    is_ambiguous boolean;
+    written oid[];
 BEGIN
-    PERFORM pgcapture.tell_of_table('table_stale', id, ''::text) FROM unnest(ids) id;
-    PERFORM pgcapture.note_writers(ids);
-    PERFORM pgcapture.note_migrations(types)
-    WHERE EXISTS (SELECT FROM pg_event_trigger_ddl_commands() WHERE command_tag = 'ALTER TYPE');
+    IF ids = '{}' AND tag <> 'ALTER TYPE' THEN
+        RETURN;
+    END IF;
+    SELECT lower(substring(words FROM '(?i)[[:<:]](add|rename)[[:space:]]+value[[:>:]]')) INTO label_verb
+    FROM pg_type WHERE oid = ANY (types) AND typtype = 'e';
+    is_ambiguous := pgcapture.note_type_change(types, CASE label_verb
+        WHEN 'add' THEN '{}'
+        WHEN 'rename' THEN ARRAY[substring(words FROM $re$(?i)[[:<:]]value[[:space:]]*'([^'\\]*)'[[:space:]]*to[[:>:]]$re$)]
+        ELSE ARRAY(SELECT DISTINCT lower(verb[1]) FROM regexp_matches(words, '[[:<:]](add|drop)[[:>:]]', 'gi') verb) END);
+    IF label_verb = 'add' AND NOT is_ambiguous THEN
+        RETURN;
+    END IF;
+    written := ARRAY(SELECT unnest(pgcapture.with_ancestors(id)) FROM pgcapture.open_writers());
+    PERFORM CASE WHEN is_ambiguous OR id = ANY (written) THEN pgcapture.report_stale(id, ''::text)
+        ELSE pgcapture.tell_of_table('table_stale', id, ''::text) END FROM unnest(ids) id;
+    PERFORM pgcapture.note_migrations(types, is_ambiguous) WHERE tag = 'ALTER TYPE';
 END
 $function$;
 

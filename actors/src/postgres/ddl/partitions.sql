@@ -56,21 +56,14 @@ BEGIN
 END
 $function$;
 
--- A crash or failover empties pgcapture.ddl_state, which the absence of the kind `intact` shows. The former files are then
--- unknown, so this gives an impossible one to each partition that may have been truncated since the last check. Those are
--- the partitions whose catalog row is newer than a slot's catalog_xmin, which trails the checks of a running source.
-CREATE OR REPLACE FUNCTION pgcapture.recover_files()
-RETURNS void LANGUAGE plpgsql AS $function$
-BEGIN
-    IF NOT EXISTS (SELECT FROM pgcapture.ddl_state WHERE kind = 'intact') THEN
-        INSERT INTO pgcapture.ddl_state (kind, relation, value)
-        SELECT DISTINCT 'file', id, '' FROM unnest(pgcapture.source_publications()) publication,
-            pgcapture.leaves(pgcapture.published_parents(publication)) JOIN pg_class c ON c.oid = id
-        WHERE age(c.xmin) BETWEEN 0 AND (
-            SELECT max(age(catalog_xmin)) FROM pg_replication_slots WHERE database = current_database());
-        INSERT INTO pgcapture.ddl_state (kind) VALUES ('intact');
-    END IF;
-END
+-- Replaces lost state of kind `file`. The former files are unknown, so this gives an impossible one to each partition that may
+-- have been truncated since the transaction `since`.
+CREATE OR REPLACE FUNCTION pgcapture.recover_files(since xid)
+RETURNS void LANGUAGE sql AS $function$
+    INSERT INTO pgcapture.ddl_state (kind, relation, value)
+    SELECT DISTINCT 'file', id, '' FROM unnest(pgcapture.source_publications()) publication,
+        pgcapture.leaves(pgcapture.published_parents(publication)) JOIN pg_class c ON c.oid = id
+    WHERE age(c.xmin) BETWEEN 0 AND age(since)
 $function$;
 
 -- Tells consumers that the table under whose name a partition is published has rows which the stream lacks. They cannot

@@ -528,7 +528,7 @@ $function$;
 -- extensions, and objects of this server: publications, subscriptions, user mappings and our own schema.
 CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
--- pgcapture DDL capture, version 24
+-- pgcapture DDL capture, version 25
 DECLARE
     is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
     author text := current_setting('pgcapture.caller_role', true);
@@ -619,13 +619,14 @@ BEGIN
         IF TG_TAG IN ('CREATE TABLE', 'ALTER TABLE', 'CREATE INDEX') THEN
             effects := effects || pgcapture.replay_adjustments(TG_TAG, found.words, effects ->> 'corrections');
         END IF;
-        IF TG_TAG = 'ALTER TYPE' AND found.words ~* '[[:<:]](rename[[:space:]]+value|(add|drop|rename)[[:space:]]+attribute)[[:>:]]'
+        IF TG_TAG = 'ALTER TYPE' AND found.words ~* '[[:<:]]((add|rename)[[:space:]]+value|(add|drop|rename)[[:space:]]+attribute)[[:>:]]'
             OR TG_TAG = 'ALTER TABLE' AND found.words ~* ('[[:<:]](add|drop|rename)[[:>:]]'
                 || '(?![[:space:]]+(constraint|primary|unique|foreign|check|default|not|to)(?![^[:space:](,"]))')
         THEN
-            PERFORM pgcapture.report_type_users();
-            PERFORM pgcapture.report_hidden_defaults(TG_TAG) WHERE found.words ~* '[[:<:]]add[[:>:]]'
-                AND (TG_TAG = 'ALTER TYPE' OR current_setting('transaction_isolation') <> 'read committed');
+            PERFORM pgcapture.report_type_users(TG_TAG, found.words);
+            PERFORM pgcapture.report_hidden_defaults(TG_TAG) WHERE CASE TG_TAG
+                WHEN 'ALTER TYPE' THEN found.words ~* '[[:<:]]add[[:space:]]+attribute[[:>:]]'
+                ELSE found.words ~* '[[:<:]]add[[:>:]]' AND current_setting('transaction_isolation') <> 'read committed' END;
         END IF;
         IF TG_TAG = 'CREATE INDEX' THEN
             effects := effects || jsonb_build_object('exact', pgcapture.exact_index(found.statement));

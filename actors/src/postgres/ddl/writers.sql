@@ -22,53 +22,63 @@ RETURNS SETOF record LANGUAGE sql AS $function$
     AND own.locktype = 'transactionid' AND own.mode = 'ExclusiveLock'
 $function$;
 
--- Records the open writers of some tables whose types have changed, in state of kind `writer`. Their rows will arrive with
--- the old labels or attributes, after a replica has repeated the statement.
-CREATE OR REPLACE FUNCTION pgcapture.note_writers(ids oid[])
-RETURNS void LANGUAGE plpgsql AS $function$
+-- Records a change of some types in state of kind `type`, which lasts until the transactions that overlap it have ended. Each
+-- of `changes` is a label that was renamed (NULL if it is unknown), or the word `add` or `drop` for attributes.
+--
+-- Returns whether a value in an earlier form would now be accepted with another meaning. A replica would not reject such a
+-- value from a transaction that starts to write between the statement and its commit.
+CREATE OR REPLACE FUNCTION pgcapture.note_type_change(types oid[], changes text[])
+RETURNS boolean LANGUAGE plpgsql AS $function$
 BEGIN
-    IF cardinality(ids) > 0 THEN
-        INSERT INTO pgcapture.ddl_state (kind, relation, owned_since)
-        SELECT 'writer', reported, writer FROM pgcapture.open_writers() written,
-            LATERAL (SELECT DISTINCT unnest(pgcapture.with_ancestors(written.id))) tree (reported)
-        WHERE reported = ANY (ids);
-    END IF;
+    INSERT INTO pgcapture.ddl_state (kind, object, name) SELECT 'type', id, change FROM unnest(types) id, unnest(changes) change;
+    RETURN EXISTS (
+        SELECT FROM pgcapture.ddl_state JOIN pg_type t ON t.oid = object WHERE kind = 'type' AND object = ANY (types) GROUP BY t.oid, typtype
+        HAVING CASE typtype WHEN 'e' THEN bool_or(name IS NULL OR name IN (SELECT enumlabel FROM pg_enum WHERE enumtypid = t.oid))
+            ELSE count(DISTINCT name) > 1 END);
 END
 $function$;
 
 -- Records the other transactions that have run DDL when some types change, in state of kind `migration`. Such a transaction
--- may have written rows to a table or a column that uses one of the types, but is not visible yet.
-CREATE OR REPLACE FUNCTION pgcapture.note_migrations(types oid[])
+-- may have written rows to a table or a column that uses one of the types, but is not visible yet. With `includes_later`, the
+-- record also covers the transactions that start before this one commits.
+CREATE OR REPLACE FUNCTION pgcapture.note_migrations(types oid[], includes_later boolean)
 RETURNS void LANGUAGE sql AS $function$
     INSERT INTO pgcapture.ddl_state (kind, object, owned_since)
-    SELECT 'migration', unnest(types), writer FROM pgcapture.open_writers() WHERE id = 'pgcapture.ddl_logs'::regclass
+    SELECT 'migration', unnest(types), since FROM (
+        SELECT writer FROM pgcapture.open_writers() WHERE id = 'pgcapture.ddl_logs'::regclass
+        UNION ALL SELECT pg_current_xact_id()::xid WHERE includes_later) oldest (since)
 $function$;
 
--- Makes replicas copy each table again once its recorded writers, or the migration that made it use a changed type, have ended.
-CREATE OR REPLACE FUNCTION pgcapture.report_late_writers()
+-- Replaces lost state of kind `migration` with a record for each type that has changed since the transaction `since`.
+CREATE OR REPLACE FUNCTION pgcapture.recover_migrations(since xid)
+RETURNS void LANGUAGE sql AS $function$
+    INSERT INTO pgcapture.ddl_state (kind, object, owned_since)
+    SELECT 'migration', t.oid, since FROM pg_type t WHERE t.oid >= 16384 AND EXISTS (
+        SELECT FROM (
+            SELECT xmin FROM pg_enum WHERE enumtypid = t.oid
+            UNION ALL SELECT a.xmin FROM pg_attribute a JOIN pg_class c ON c.oid = attrelid WHERE c.oid = typrelid AND relkind = 'c'
+        ) part (changed_by) WHERE NOT changed_by = t.xmin AND age(changed_by) BETWEEN 0 AND age(since))
+$function$;
+
+-- Ends the records of type changes once the transactions that overlap them have ended, and reports the tables that a recorded
+-- migration has made use the type. `value` lists the transactions that were open when the node first saw the record.
+CREATE OR REPLACE FUNCTION pgcapture.finish_type_changes()
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
     noted record;
 BEGIN
-    FOR noted IN SELECT c.oid, array_agg(s.ctid) AS rows,
-            bool_or(owned_since IN (SELECT writer FROM pgcapture.open_writers())) AS is_open
-        FROM pgcapture.ddl_state s JOIN pg_class c ON c.oid = relation WHERE kind = 'writer' GROUP BY 1
+    UPDATE pgcapture.ddl_state SET value = ARRAY(SELECT DISTINCT writer FROM pgcapture.open_writers())::text
+    WHERE kind IN ('type', 'migration') AND value IS NULL;
+    FOR noted IN SELECT kind, object, array_agg(ctid) AS places, (array_agg(owned_since ORDER BY age(owned_since) DESC))[1] AS since,
+            bool_or(value IS NULL OR value::xid[] && ARRAY(SELECT writer FROM pgcapture.open_writers())) AS is_open
+        FROM pgcapture.ddl_state WHERE kind IN ('type', 'migration') GROUP BY kind, object
     LOOP
         IF noted.is_open THEN
             PERFORM set_config('pgcapture.postponed', 'on', true);
         ELSE
-            PERFORM pgcapture.send_stale(noted.oid, ''::text, true);
-            PERFORM pgcapture.forget_rows(noted.rows);
-        END IF;
-    END LOOP;
-    FOR noted IN SELECT object, owned_since, ctid, owned_since IN (SELECT writer FROM pgcapture.open_writers()) AS is_open
-        FROM pgcapture.ddl_state WHERE kind = 'migration'
-    LOOP
-        IF noted.is_open THEN
-            PERFORM set_config('pgcapture.postponed', 'on', true);
-        ELSE
-            PERFORM pgcapture.send_stale(id, ''::text, true) FROM unnest(pgcapture.type_users(ARRAY[noted.object], noted.owned_since)) id;
-            PERFORM pgcapture.forget_rows(ARRAY[noted.ctid]);
+            PERFORM pgcapture.report_stale(id, ''::text) FROM unnest(pgcapture.type_users(ARRAY[noted.object], noted.since)) id
+            WHERE noted.kind = 'migration';
+            PERFORM pgcapture.forget_rows(noted.places);
         END IF;
     END LOOP;
 END

@@ -1,8 +1,103 @@
 //! Tables whose values change because of a statement that does not name them.
 
-use pgcapture_harness::Result;
+use pgcapture_harness::{Result, Stop};
 
 use super::pair::Pair;
+
+const TYPES: &str = "CREATE TABLE done (id int PRIMARY KEY); CREATE TYPE mood AS ENUM ('ok'); \
+     CREATE TYPE address AS (zip int, street text); CREATE TABLE people (id int PRIMARY KEY, m mood, home address); \
+     INSERT INTO people VALUES (0, 'ok')";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_is_copied_only_if_rows_can_arrive_in_a_types_earlier_form_on_each_major()
+-> Result<()> {
+    let pair = Pair::of(TYPES, "").await?;
+    pair.follow("").await?;
+    let source = &pair.harness.server;
+    let row_version = "SELECT xmin FROM people";
+    let before = pair.replica.value(row_version).await?;
+    let harmless = "ALTER TYPE mood RENAME VALUE 'ok' TO 'fine'; ALTER TYPE mood ADD VALUE 'sad'; \
+         ALTER TYPE address RENAME ATTRIBUTE zip TO code; ALTER TYPE address ADD ATTRIBUTE city text";
+    source.sql(harmless).await?;
+    pair.until_applied().await?;
+    assert_eq!(pair.replica.value(row_version).await?, before);
+
+    // The writer commits last. It starts before the statement, or between the statement and its commit.
+    let (writer, migration) = (
+        source.session("postgres").await?,
+        source.session("postgres").await?,
+    );
+    for (writes_first, row, change) in [
+        (true, "1, 'fine'", "mood RENAME VALUE 'fine' TO 'good'"),
+        (
+            true,
+            "2, NULL, '(1,a,b)'",
+            "address ADD ATTRIBUTE floor int",
+        ),
+        (
+            false,
+            "3, 'good'",
+            "mood RENAME VALUE 'good' TO 'glad'; ALTER TYPE mood ADD VALUE 'good'",
+        ),
+        (
+            false,
+            "4, 'glad'",
+            r"mood RENAME VALUE E'gl\x61d' TO 'calm'; ALTER TYPE mood RENAME VALUE 'sad' TO 'glad'",
+        ),
+        (
+            false,
+            "5, NULL, '(1,a,b,2)'",
+            "address DROP ATTRIBUTE floor, ADD ATTRIBUTE door int",
+        ),
+    ] {
+        source
+            .until(
+                "SELECT count(*) FROM pgcapture.ddl_state WHERE kind = 'type'",
+                "0",
+            )
+            .await?;
+        // A session that has not cached a composite type would wait for the migration.
+        let insert = format!("BEGIN; INSERT INTO people VALUES ({row})");
+        writer.sql(&format!("{insert}; ROLLBACK")).await?;
+        let mut steps = [
+            (&migration, format!("BEGIN; ALTER TYPE {change}")),
+            (&writer, insert),
+        ];
+        steps.rotate_left(usize::from(writes_first));
+        for (session, sql) in steps {
+            session.sql(&sql).await?;
+        }
+        migration.sql("COMMIT").await?;
+        writer.sql("COMMIT").await?;
+        pair.until_applied().await?;
+        assert_eq!(pair.row_differences().await?, [""; 0], "{change}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crash_loses_no_report_of_a_changed_type() -> Result<()> {
+    let mut pair = Pair::of(TYPES, "").await?;
+    pair.follow("").await?;
+    pair.harness.node.run("source pause shop").await?;
+    let source = &mut pair.harness.server;
+    let (writer, migration) = (
+        source.session("postgres").await?,
+        source.session("postgres").await?,
+    );
+    writer
+        .sql("BEGIN; INSERT INTO people VALUES (1, 'ok')")
+        .await?;
+    migration.sql("BEGIN; CREATE TABLE pets (id int PRIMARY KEY, m mood); INSERT INTO pets VALUES (1, 'ok')").await?;
+    source
+        .sql("ALTER TYPE mood RENAME VALUE 'ok' TO 'fine'; ALTER TYPE mood ADD VALUE 'ok'")
+        .await?;
+    writer.sql("COMMIT").await?;
+    migration.sql("SET synchronous_commit = on; COMMIT").await?;
+    source.restart(Stop::Immediate).await?;
+    pair.harness.node.run("source resume shop").await?;
+    pair.until_equal().await
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_type_changes_while_an_open_migration_has_started_to_use_it_on_each_major() -> Result<()>

@@ -362,8 +362,7 @@ async fn dump_as_app(server: &Server) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_keeps_its_outcome_when_a_later_one_commits_first_on_each_major() -> Result<()>
 {
-    let schema = "CREATE ROLE reader; CREATE TABLE done (id int PRIMARY KEY); CREATE TYPE mood AS ENUM ('ok'); \
-         CREATE TABLE moods (id int PRIMARY KEY, m mood)";
+    let schema = "CREATE ROLE reader; CREATE TABLE done (id int PRIMARY KEY)";
     let pair = Pair::of(schema, "").await?;
     pair.replica.sql("CREATE ROLE reader").await?;
     pair.follow("--whole-schema").await?;
@@ -387,10 +386,6 @@ async fn a_transaction_keeps_its_outcome_when_a_later_one_commits_first_on_each_
             "CREATE FUNCTION f() RETURNS int RETURN 1",
             &format!("{defaults} REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC"),
         ),
-        (
-            "INSERT INTO moods VALUES (1, 'ok')",
-            "ALTER TYPE mood RENAME VALUE 'ok' TO 'fine'",
-        ),
     ] {
         slow.sql(&format!("BEGIN; {earlier}")).await?;
         source.sql(later).await?;
@@ -398,23 +393,7 @@ async fn a_transaction_keeps_its_outcome_when_a_later_one_commits_first_on_each_
         pair.until_applied().await?;
         assert_eq!(pair.schema_differences().await?, [""; 0], "{earlier}");
     }
-    assert_eq!(pair.replica.value("SELECT m FROM moods").await?, "fine");
-
-    // The table is reported a second time, and that copy would wait for the next open transaction.
-    let writers = "SELECT count(*) FROM pgcapture.ddl_state WHERE kind = 'writer'";
-    source.until(writers, "0").await?;
-    pair.until_applied().await?;
-
-    // The row arrives with a label that the replica accepts, but that now has another meaning.
-    slow.sql("BEGIN; INSERT INTO moods VALUES (2, 'fine')")
-        .await?;
-    source
-        .sql("ALTER TYPE mood RENAME VALUE 'fine' TO 'good'; ALTER TYPE mood ADD VALUE 'fine'")
-        .await?;
-    pair.until_applied().await?;
-    slow.sql("COMMIT").await?;
-    let labels = "SELECT string_agg(m::text, ' ') FROM moods";
-    pair.replica.until(labels, "good good").await
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
