@@ -32,9 +32,6 @@ const EXCEPT_SINCE: u32 = 190_000;
 /// generated column.
 const GENERATED_CHECKED_SINCE: u32 = 180_000;
 
-/// The SQLSTATE of a statement timeout.
-const QUERY_CANCELED: &str = "57014";
-
 /// Selects all tables except temporary and system tables. Keys are the unique indexes that
 /// PostgreSQL accepts as a replica identity: valid, not deferrable, not partial and without
 /// expressions. A partition whose concurrent detach has not finished has no parent, as for pgoutput.
@@ -309,19 +306,20 @@ pub async fn published_partitions(
     rows.iter().map(published_name).collect()
 }
 
-/// Returns whether a table may have rows: it or one of its partitions has pages, or is locked by a migration.
+/// Returns whether a table may have rows: it or one of its partitions has pages.
+///
+/// # Errors
+///
+/// [`PgError::Server`] if the table is locked for more than a second.
 pub async fn may_have_rows(
     connection: &mut Connection,
     table: &TableName,
 ) -> Result<bool, PgError> {
     let (schema, name) = (table.schema.as_str(), table.table.as_str());
     let oids: Vec<u32> = connection.query_column(BY_NAME, &[&schema, &name]).await?;
-    let Some(&oid) = oids.first() else {
-        return Ok(false);
-    };
-    match has_had_rows(connection, oid).await {
-        Err(error) if error.has_sqlstate(QUERY_CANCELED) => Ok(true),
-        found => found,
+    match oids.first() {
+        Some(&oid) => has_had_rows(connection, oid).await,
+        None => Ok(false),
     }
 }
 

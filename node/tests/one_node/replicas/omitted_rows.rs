@@ -155,7 +155,26 @@ async fn without_triggers_a_replica_halts_if_it_lacks_a_table_that_joins_with_ro
         .sql("CREATE SCHEMA other; CREATE TABLE other.lookup (id int PRIMARY KEY)")
         .await?;
     node.run("replica resume r1").await?;
-    pair.replica.until("TABLE other.lookup", "1").await
+    pair.replica.until("TABLE other.lookup", "1").await?;
+
+    // A lock hides that this table is empty, which must not halt the replica.
+    let server = &pair.harness.server;
+    node.run("replica pause r1").await?;
+    server
+        .sql("CREATE TABLE other.empty (id int PRIMARY KEY)")
+        .await?;
+    let is_captured = |it: &Value| it["captured_tables"].to_string().contains("other.empty");
+    node.until("source show shop", is_captured).await?;
+    let migration = server.session("postgres").await?;
+    migration.sql("BEGIN; LOCK other.empty").await?;
+    node.run("replica resume r1").await?;
+    pair.until("retrying", "").await?;
+    migration
+        .sql("INSERT INTO other.lookup VALUES (2); COMMIT")
+        .await?;
+    pair.replica
+        .until("SELECT count(*) FROM other.lookup", "2")
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
