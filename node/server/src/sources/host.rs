@@ -175,7 +175,15 @@ impl AgentHost for SourceHost {
             return Ok(());
         };
         self.commit("the publication's baseline", Command::ChangeSpec(change))
-            .await
+            .await?;
+        if self.baseline().is_some_and(|stored| stored != *baseline) {
+            tracing::warn!(
+                source = self.name,
+                "the cluster state has no room for the source's list of tables, so a change of the publication's \
+                 tables is not reported if it is made while the source is not running"
+            );
+        }
+        Ok(())
     }
 
     fn owns_publication(&self) -> bool {
