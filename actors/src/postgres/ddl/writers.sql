@@ -40,13 +40,16 @@ $function$;
 
 -- Records the other transactions that have run DDL when some types change, in state of kind `migration`. Such a transaction
 -- may have written rows to a table or a column that uses one of the types, but is not visible yet. With `includes_later`, the
--- record also covers the transactions that start before this one commits.
+-- record also covers the transactions that start before this one commits. Above READ COMMITTED, it covers those that this
+-- transaction's snapshot does not see.
 CREATE OR REPLACE FUNCTION pgcapture.note_migrations(types oid[], includes_later boolean)
 RETURNS void LANGUAGE sql AS $function$
     INSERT INTO pgcapture.ddl_state (kind, object, owned_since)
     SELECT 'migration', unnest(types), since FROM (
         SELECT writer FROM pgcapture.open_writers() WHERE id = 'pgcapture.ddl_logs'::regclass
-        UNION ALL SELECT pg_current_xact_id()::xid WHERE includes_later) oldest (since)
+        UNION ALL SELECT pg_current_xact_id()::xid WHERE includes_later
+        UNION ALL SELECT pg_snapshot_xmin(pg_current_snapshot())::xid
+        WHERE current_setting('transaction_isolation') <> 'read committed') oldest (since)
 $function$;
 
 -- Replaces lost state of kind `migration` with a record for each type that has changed since the transaction `since`.

@@ -72,7 +72,22 @@ async fn a_table_is_copied_only_if_rows_can_arrive_in_a_types_earlier_form_on_ea
         pair.until_applied().await?;
         assert_eq!(pair.row_differences().await?, [""; 0], "{change}");
     }
-    Ok(())
+
+    // The migration's snapshot does not see the writer's table.
+    migration
+        .sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        .await?;
+    source
+        .sql("CREATE TABLE pets (id int PRIMARY KEY, m mood)")
+        .await?;
+    writer
+        .sql("BEGIN; INSERT INTO pets VALUES (1, 'calm')")
+        .await?;
+    let reuse =
+        "ALTER TYPE mood RENAME VALUE 'calm' TO 'quiet'; ALTER TYPE mood ADD VALUE 'calm'; COMMIT";
+    migration.sql(reuse).await?;
+    writer.sql("COMMIT").await?;
+    pair.until_equal().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
