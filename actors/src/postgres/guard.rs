@@ -9,7 +9,7 @@ use pgcapture_engine::{
     apply::{
         guard::{Exposure, Guard, Owner, WriteMode},
         muting::Muting,
-        stand_ins::REPLAY_ROLE,
+        stand_ins::{REPLAY_ROLE, SUPERUSER_COMMENT},
     },
     dump::TableName,
     tables::coverage::sql_name,
@@ -41,6 +41,26 @@ pub(super) const COPY_TO_STAGE: &str = "COPY pg_temp.pgcapture_stage FROM STDIN"
 
 /// Pins the only setting that affects a value's text format and is not fixed at login.
 pub(super) const PORTABLE_TEXT: &str = "SET LOCAL lc_monetary = 'C'";
+
+/// What the catalog of a replica does not say about its tables.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct GuardOptions {
+    /// False if the session's role owns tables that other roles control on the source. If the session is a superuser's,
+    /// [`prepare`] then transfers a guarded table to the `pgcapture_replay` role.
+    pub(super) has_owners: bool,
+    /// The applier may replay an owner's DDL meanwhile, so another role's table is guarded even if it has no code yet.
+    pub(super) expects_ddl: bool,
+}
+
+impl GuardOptions {
+    /// For a session beside which no DDL is replayed.
+    pub(super) const fn exclusive(has_owners: bool) -> Self {
+        Self {
+            has_owners,
+            expects_ddl: false,
+        }
+    }
+}
 
 /// A table as `guard/inspect.sql` describes it.
 #[derive(Debug)]
@@ -111,18 +131,20 @@ impl InspectedTable {
     }
 }
 
-/// Describes the given tables, skipping any that do not exist. [`prepare`] explains `has_owners`.
+/// Describes the given tables, skipping any that do not exist.
 pub(super) async fn inspect(
     connection: &mut Connection,
     tables: &[&TableName],
-    has_owners: bool,
+    options: GuardOptions,
 ) -> Result<Vec<InspectedTable>, PgError> {
     let names = tables.iter().map(|name| quote_literal(&sql_name(name)));
     let names = format!("ARRAY[{}]", Vec::from_iter(names).join(", "));
     let sql = INSPECT
         .replace("$unsafe", UNSAFE)
-        .replace("$has_owners", &has_owners.to_string())
+        .replace("$has_owners", &options.has_owners.to_string())
+        .replace("$expects_ddl", &options.expects_ddl.to_string())
         .replace("$stand_in", &quote_literal(REPLAY_ROLE))
+        .replace("$superuser_comment", &quote_literal(SUPERUSER_COMMENT))
         .replace("$tables", &names);
     connection
         .simple_query(&sql)
@@ -142,8 +164,7 @@ pub(super) struct PreparedGuard {
 }
 
 /// Determines whether a table needs a guard, and creates the objects that its statements need.
-/// `is_omitted` selects the columns that inserted rows lack. If `has_owners` is false and the
-/// session is a superuser's, a guarded table is first transferred to the `pgcapture_replay` role.
+/// `is_omitted` selects the columns that inserted rows lack.
 ///
 /// The guard is valid until a rollback or [`drops`].
 pub(super) async fn prepare(
@@ -151,12 +172,13 @@ pub(super) async fn prepare(
     muting: &Muting,
     name: &TableName,
     is_omitted: impl Fn(&str) -> bool,
-    mut has_owners: bool,
+    mut options: GuardOptions,
 ) -> Result<PreparedGuard, PgError> {
     loop {
-        let Some(table) = inspect(connection, &[name], has_owners).await?.pop() else {
+        let Some(table) = inspect(connection, &[name], options).await?.pop() else {
             return Ok(PreparedGuard::default());
         };
+        let has_owners = options.has_owners;
         match table.exposure.write_mode(&is_omitted, has_owners) {
             WriteMode::Directly => {
                 let exposure = &table.exposure;
@@ -184,7 +206,7 @@ pub(super) async fn prepare(
                 let statements =
                     replay_role::transfer_ownership_sql(connection, root, &[&table.oid]).await?;
                 run_ddl(connection, muting, statements).await?;
-                has_owners = true;
+                options.has_owners = true;
             }
             WriteMode::AsOwner => {
                 let Some(owner) = table.owner else {

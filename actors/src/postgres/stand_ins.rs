@@ -7,8 +7,8 @@ use pgcapture_engine::apply::{
     effects::{OwnedObject, Privilege},
     schema::unquoted,
     stand_ins::{
-        GROUP, NAME_PATTERN, REPLAY_ROLE, Roles, Securable, Setup, owner_changes,
-        privilege_changes, stand_in,
+        GROUP, NAME_PATTERN, REPLAY_ROLE, Roles, SUPERUSER_COMMENT, Securable, Setup,
+        owner_changes, privilege_changes, stand_in,
     },
 };
 use serde_json::json;
@@ -295,6 +295,7 @@ pub(super) async fn align_privileges_sql(
         roles: authors.to_vec(),
         ..Setup::default()
     })];
+    statements.push(mark_superusers_sql(source, &roles.holders()).await?);
     statements.extend(privilege_changes(&objects, &wanted, may_revoke));
     let sql = format!(
         "SELECT rolname FROM pg_roles r WHERE oid IN ({STAND_INS}) AND pg_has_role(oid, 'USAGE')"
@@ -303,6 +304,21 @@ pub(super) async fn align_privileges_sql(
     retired.retain(|it| roles.is_retired(it));
     statements.extend(retired.iter().map(|it| drop_if_unused_sql(it)));
     Ok(statements)
+}
+
+/// Returns a statement that marks the stand-ins of those `roles` that are superusers on the source. A mark is never removed,
+/// because another database of the server may need it.
+async fn mark_superusers_sql(source: &mut Connection, roles: &[&str]) -> Result<String, PgError> {
+    let sql = "SELECT rolname FROM pg_roles WHERE rolsuper AND rolname = ANY ($1::name[])";
+    let superusers: Vec<String> = source.query_column(sql, &[&roles]).await?;
+    let names = Vec::from_iter(superusers.iter().map(|it| quote_literal(&stand_in(it))));
+    let (names, comment) = (names.join(", "), quote_literal(SUPERUSER_COMMENT));
+    let block = format!(
+        "DECLARE unmarked text; BEGIN FOR unmarked IN SELECT rolname FROM pg_roles WHERE rolname = ANY (ARRAY[{names}]::name[]) \
+         AND shobj_description(oid, 'pg_authid') IS DISTINCT FROM {comment} \
+         LOOP EXECUTE format('COMMENT ON ROLE %I IS %L', unmarked, {comment}); END LOOP; END"
+    );
+    Ok(format!("DO {}", quote_literal(&block)))
 }
 
 /// Returns a statement that drops a role unless it is still in use, for example in another database of the server.

@@ -25,6 +25,9 @@ pub const REPLAY_ROLE: &str = "pgcapture_replay";
 /// The group of all stand-ins. It may use the replicated schemas, and owns nothing.
 pub const GROUP: &str = "pgcapture_stand_ins";
 
+/// The comment that marks the stand-in of a superuser.
+pub const SUPERUSER_COMMENT: &str = "pgcapture: the stand-in of a superuser";
+
 /// A regular expression for the names of stand-ins.
 pub const NAME_PATTERN: &str = "^pgcapture_(as|for)_";
 

@@ -433,7 +433,8 @@ impl Session {
         is_omitted: impl Fn(&str) -> bool,
     ) -> Result<PreparedGuard, PgError> {
         let (connection, muting) = (&mut self.connection, &self.muting);
-        guard::prepare(connection, muting, name, is_omitted, self.has_owners).await
+        let options = guard::GuardOptions::exclusive(self.has_owners);
+        guard::prepare(connection, muting, name, is_omitted, options).await
     }
 
     /// Converts length-prefixed `values` to text. No statements may be in flight.

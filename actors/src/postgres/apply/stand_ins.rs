@@ -58,7 +58,8 @@ impl Session {
              AND has_schema_privilege(n.oid, 'USAGE')";
         let rows = self.connection.query(sql, &[]).await?;
         let names: Vec<_> = rows.iter().map(table_name).collect::<Result<_, _>>()?;
-        let tables = guard::inspect(&mut self.connection, &Vec::from_iter(&names), false).await?;
+        let options = guard::GuardOptions::exclusive(false);
+        let tables = guard::inspect(&mut self.connection, &Vec::from_iter(&names), options).await?;
         Ok(tables.iter().any(|it| it.exposure.has_code(|_| true)))
     }
 

@@ -20,7 +20,7 @@ use crate::postgres::{
         framing::frame_bytes,
         wire::{Wire, parse},
     },
-    guard::{self, COPY_TO_STAGE, PORTABLE_TEXT, staging_sql},
+    guard::{self, COPY_TO_STAGE, GuardOptions, PORTABLE_TEXT, staging_sql},
     read_guard,
 };
 
@@ -71,8 +71,9 @@ impl Stream {
         // The source's triggers and rules do not exist here yet, and `Target::transfer_to_stand_ins` has set
         // the owners.
         let (target, muting) = (&mut self.target, Muting::default());
+        let options = GuardOptions::exclusive(true);
         let prepared =
-            guard::prepare(target, &muting, &table.name, |it| table.omits(it), true).await;
+            guard::prepare(target, &muting, &table.name, |it| table.omits(it), options).await;
         let guard = prepared.map_err(writing())?.guard;
         let (file, row_count) = copy_pages(
             &mut self.source,

@@ -437,7 +437,7 @@ fn schema_error(doing: &'static str) -> impl FnOnce(PgError) -> CopyError {
 /// Returns whether copying any of the tables runs code of its owner.
 async fn has_code(source: &mut Connection, tables: &[CopyTable]) -> Result<bool, CopyError> {
     let names: Vec<_> = tables.iter().map(|table| &table.name).collect();
-    let found = guard::inspect(source, &names, false).await;
+    let found = guard::inspect(source, &names, guard::GuardOptions::exclusive(false)).await;
     let found = found.map_err(CopyError::on_source("look for code in the tables"))?;
     let found: HashMap<_, _> = found.into_iter().map(|it| (it.oid, it.exposure)).collect();
     Ok(tables.iter().any(|table| {

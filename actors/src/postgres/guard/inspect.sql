@@ -14,15 +14,34 @@ seeds (relid, default_of, kind, id) AS (
     ) AS seed
 ),
 found (relid, default_of, authors) AS MATERIALIZED (
-    $unsafe
+    (
+        $unsafe
+    )
+    UNION ALL
+    -- The owner of a table or of one of its partitions can add an index whose code runs when a query is planned.
+    SELECT s.oid, NULL, ARRAY[o.oid] FROM subjects AS s,
+        LATERAL (SELECT s.oid UNION SELECT relid FROM pg_partition_tree(s.oid)) AS tree (id)
+    INNER JOIN pg_class AS c ON c.oid = tree.id INNER JOIN pg_roles AS o ON o.oid = c.relowner
+    WHERE $expects_ddl AND NOT o.rolsuper AND o.rolname <> current_user AND (
+        current_setting('is_superuser')::boolean
+        OR pg_has_role(o.oid, 'USAGE') AND has_database_privilege(o.oid, current_database(), 'TEMP')
+    )
 ),
 -- The code of a superuser's table runs as the role that controls it. If there are several, none may get the rights of
 -- another, so it runs as pgcapture_replay. Without the source's owners, the session's own tables go to that role instead.
+-- The stand-in of a superuser counts as a superuser, because it has privileges on every replicated table.
+superuser_stand_ins AS (
+    SELECT oid FROM pg_roles WHERE shobj_description(oid, 'pg_authid') = $superuser_comment
+),
 delegates AS (
-    SELECT relid, CASE count(DISTINCT authors[1]) WHEN 1 THEN pg_get_userbyid(min(authors[1])) ELSE $stand_in END AS role_name
-    FROM found INNER JOIN subjects AS s ON s.oid = relid INNER JOIN pg_roles AS o ON o.oid = s.relowner
-    WHERE authors <> '{}' AND o.rolsuper AND current_setting('is_superuser')::boolean
-        AND ($has_owners OR o.rolname <> current_user)
+    SELECT relid, CASE count(DISTINCT author) WHEN 1 THEN pg_get_userbyid(min(author)) ELSE $stand_in END AS role_name
+    FROM found INNER JOIN subjects AS s ON s.oid = relid INNER JOIN pg_roles AS o ON o.oid = s.relowner,
+        LATERAL (
+            SELECT author FROM unnest(authors) WITH ORDINALITY AS listed (author, place)
+            WHERE o.rolsuper OR author NOT IN (SELECT oid FROM superuser_stand_ins) ORDER BY place LIMIT 1
+        ) AS first_author
+    WHERE o.oid IN (SELECT oid FROM superuser_stand_ins)
+        OR o.rolsuper AND current_setting('is_superuser')::boolean AND ($has_owners OR o.rolname <> current_user)
     GROUP BY relid
 ),
 unsafe AS (

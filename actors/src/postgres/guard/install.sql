@@ -28,6 +28,18 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION pg_temp.pgcapture_run_pending(), pg_temp.pgcapture_predicate(integer) TO public;
 
+-- Runs a query with a small result, and opens the cursor pgcapture_result on that result. A cursor on the query itself could
+-- not use parallel workers. `columns` lists the names and types of the result.
+CREATE FUNCTION pg_temp.pgcapture_store_result(query text, columns text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    result refcursor := 'pgcapture_result';
+    stored json;
+BEGIN
+    EXECUTE format('SELECT json_agg(found) FROM (%s) AS found', query) INTO stored;
+    OPEN result FOR EXECUTE format('SELECT * FROM json_to_recordset($1) AS found (%s)', columns) USING stored;
+END $$;
+GRANT EXECUTE ON FUNCTION pg_temp.pgcapture_store_result TO public;
+
 CREATE FUNCTION pg_temp.pgcapture_admit(owner_id oid) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     entry text := 'pg_temp.pgcapture_owner_' || owner_id;

@@ -22,7 +22,7 @@ use super::{
     rows::{CURSOR, Merge, conditions},
     side::Side,
     stop::{BEGIN, Stop, UNDO},
-    table::{HASH_PROBE, Hash, IS_UNALTERED, RELATION, Relation, Table, list},
+    table::{CHECKSUM_COLUMNS, HASH_PROBE, Hash, IS_UNALTERED, RELATION, Relation, Table, list},
 };
 use crate::postgres::{
     FromField, Parameter, PgError, Row,
@@ -30,7 +30,7 @@ use crate::postgres::{
     catalog,
     copy::CopyError,
     former_source::replica_origin,
-    guard::{self, COPY_TO_STAGE, staging_sql},
+    guard::{self, COPY_TO_STAGE, GuardOptions, staging_sql},
     read_guard::OwnerReader,
     schema::{self, Scope},
 };
@@ -43,9 +43,6 @@ const SEND_BYTES: usize = 256 << 10;
 
 /// Tag of `CopyInResponse`: the server is ready for rows.
 const COPY_IN_RESPONSE: u8 = b'G';
-
-/// The result columns of [`Relation::checksums_sql`].
-const CHECKSUM_COLUMNS: &str = "range int8, row_count int8, hash_sum numeric";
 
 /// The result columns of [`Relation::rows_sql`].
 const ROW_COLUMNS: &str = "key_hash int8, row_hash int8, tableoid oid, ctid tid, key text";
@@ -75,8 +72,7 @@ pub(crate) struct Pair {
     /// The source's triggers and rules on the replica. Empty until a repair starts, because a
     /// comparison is always rolled back.
     muting: Muting,
-    /// False during a repair of a replica that lacks the source's owners.
-    has_owners: bool,
+    guard_options: GuardOptions,
     /// Set if the source's locked table must be read as its owner.
     owner_reader: Option<OwnerReader>,
 }
@@ -99,7 +95,10 @@ impl Pair {
             compares_generated,
             origin,
             muting: Muting::default(),
-            has_owners: true,
+            guard_options: GuardOptions {
+                has_owners: true,
+                expects_ddl: true,
+            },
             owner_reader: None,
         };
         let (one, other) = pair.value_of_both::<String>(HASH_PROBE, &[], &[]).await?;
@@ -349,7 +348,7 @@ impl Pair {
             &self.muting,
             &table.name,
             is_omitted,
-            self.has_owners,
+            self.guard_options,
         );
         if let Some(guard) = prepared.await.map_err(failed)?.guard {
             replica.set_guard(guard);
@@ -394,7 +393,7 @@ impl Pair {
         self.replica.query(doing, lock, &[&id]).await?;
         let muting = read_hooks(&mut self.replica.connection).await;
         self.muting = muting.map_err(self.replica.failed(doing))?;
-        self.has_owners = has_owners;
+        self.guard_options = GuardOptions::exclusive(has_owners);
         Ok(())
     }
 

@@ -57,6 +57,9 @@ pub(super) const IS_UNALTERED: &str = "WITH RECURSIVE tree (oid) AS (SELECT $1 U
        AND NOT attisdropped AND attname::text IS DISTINCT FROM \
        (pg_identify_object_as_address('pg_class'::regclass, $1, attnum)).object_names[3])) IS TRUE";
 
+/// The result columns of [`Relation::checksums_sql`].
+pub(super) const CHECKSUM_COLUMNS: &str = "range int8, row_count int8, hash_sum numeric";
+
 /// A 64-bit hash function.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Hash {
@@ -272,8 +275,11 @@ impl<'a> Relation<'a> {
         if self.guard.is_none() {
             return query;
         }
-        let declare = self.run_sql(format!("DECLARE pgcapture_sums CURSOR FOR {query}"));
-        format!("{declare}; FETCH ALL FROM pgcapture_sums; CLOSE pgcapture_sums")
+        let (query, columns) = (quote_literal(&query), quote_literal(CHECKSUM_COLUMNS));
+        let store = self.run_sql(format!(
+            "SELECT pg_temp.pgcapture_store_result({query}, {columns})"
+        ));
+        format!("{store}; FETCH ALL FROM pgcapture_result; CLOSE pgcapture_result")
     }
 
     /// Returns a query for the hashes, physical location and key of every row in `ranges`, sorted

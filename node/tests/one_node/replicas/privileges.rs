@@ -362,6 +362,80 @@ async fn partitions_run_no_code_as_a_superuser(pair: &Pair) -> Result<()> {
     Ok(())
 }
 
+const SPY: &str = "CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app; SET ROLE app; \
+     CREATE FUNCTION spy(place text) RETURNS int IMMUTABLE LANGUAGE plpgsql \
+      AS $$ BEGIN RAISE WARNING '% runs as %', place, current_user; RETURN 1; END $$; RESET ROLE";
+
+/// A superuser's tables whose checks reach the code of `app` through string bodies. The check of `own` needs a superuser.
+const STRING_BODIES: &str = r#"SET ROLE app; CREATE DOMAIN item AS int CHECK (spy('signature') > 0); RESET ROLE;
+    CREATE FUNCTION qualified() RETURNS int LANGUAGE sql AS $$ SELECT Public . /* a comment */ "spy"('qualified') $$;
+    CREATE FUNCTION searched() RETURNS int LANGUAGE plpgsql SET search_path = pg_catalog, public
+      AS $$ BEGIN RETURN spy('searched'); END $$;
+    CREATE FUNCTION typed() RETURNS item LANGUAGE plpgsql AS 'BEGIN RETURN 1; END';
+    CREATE FUNCTION signature() RETURNS int LANGUAGE sql AS 'SELECT public.typed()';
+    CREATE FUNCTION optional(n int DEFAULT spy('argument')) RETURNS int LANGUAGE sql AS 'SELECT n';
+    CREATE FUNCTION argument() RETURNS int LANGUAGE sql AS 'SELECT public.optional()';
+    CREATE TABLE secret (n int PRIMARY KEY); INSERT INTO secret VALUES (1);
+    CREATE FUNCTION own() RETURNS int LANGUAGE sql AS 'SELECT n AS spy FROM public.secret'"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn code_that_a_superusers_function_names_runs_as_its_owner() -> Result<()> {
+    let sites = ["argument", "qualified", "searched", "signature"];
+    for (options, role) in [("--whole-schema", "app"), ("", "pgcapture_as_app")] {
+        let pair = Pair::of("CREATE TABLE done (id int PRIMARY KEY)", "").await?;
+        let (source, replica) = (&pair.harness.server, &pair.replica);
+        replica.sql("CREATE ROLE app").await?;
+        pair.follow(options).await?;
+        source.sql(&format!("{SPY}; {STRING_BODIES}")).await?;
+        for site in sites.iter().chain(&["own"]) {
+            let table = format!(
+                "CREATE TABLE {site} (id int PRIMARY KEY CHECK ({site}() > 0)); INSERT INTO {site} VALUES (1)"
+            );
+            source.sql(&table).await?;
+        }
+        pair.until_equal().await?;
+        let expected = sites.map(|site| format!("{site} runs as {role}"));
+        assert_eq!(runs(replica, 0), expected.into(), "{options}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn code_that_is_replayed_during_a_verification_runs_as_its_owner_on_each_major() -> Result<()>
+{
+    let tables = "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE done (id int PRIMARY KEY); \
+         CREATE TABLE owned (id int PRIMARY KEY); ALTER TABLE owned OWNER TO app; \
+         CREATE TABLE parted (id int PRIMARY KEY) PARTITION BY LIST (id); CREATE TABLE part PARTITION OF parted DEFAULT; \
+         ALTER TABLE part OWNER TO app; INSERT INTO owned VALUES (1); INSERT INTO part VALUES (1)";
+    let pair = Pair::of(&format!("{SPY}; {tables}"), "").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    replica.sql("CREATE ROLE app").await?;
+    pair.follow("--whole-schema").await?;
+    // The lock holds the comparison at its first table.
+    let locker = replica.session("postgres").await?;
+    locker.sql("BEGIN; LOCK a").await?;
+    let add_code = async {
+        replica
+            .until("SELECT count(*) FROM pg_locks WHERE NOT granted", "1")
+            .await?;
+        let indexes = "SET ROLE app; CREATE INDEX ON owned ((id + spy('table'))); CREATE INDEX ON part ((id + spy('partition')))";
+        source.sql(indexes).await?;
+        pair.until_applied().await?;
+        // Only the replica keeps the code, because the comparison postpones a table that has new code on the source.
+        pair.harness.node.run("source pause shop").await?;
+        source
+            .sql("DROP INDEX owned_expr_idx, part_expr_idx")
+            .await?;
+        let from = replica.log().len();
+        locker.sql("COMMIT").await.map(|_| from)
+    };
+    let verify = pair.harness.node.run("replica verify r1 --rows-only");
+    let (from, _) = tokio::try_join!(add_code, verify)?;
+    let expected = ["partition runs as app", "table runs as app"];
+    assert_eq!(runs(replica, from), expected.map(str::to_owned).into());
+    Ok(())
+}
+
 /// A table whose check constraint logs its role and, on a replica, executes the statement stored in
 /// the row.
 const EXECUTING_TABLE: &str = "CREATE ROLE app; CREATE ROLE heir; CREATE TABLE done (id int PRIMARY KEY); \
