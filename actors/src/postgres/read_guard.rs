@@ -96,7 +96,7 @@ impl OwnerReader {
         let (function, owner) = (self.function(), self.owner);
         let create = INSTALL.replace(FUNCTION, &function);
         let sql = format!(
-            "{BEFORE_INSTALL};\n{create}\n\
+            "{BEFORE_INSTALL}; DROP FUNCTION IF EXISTS {function};\n{create}\n\
              DO $$ BEGIN EXECUTE 'ALTER FUNCTION {function} OWNER TO ' || {owner}::regrole; END $$"
         );
         wire.query(&sql).await.map(drop)
