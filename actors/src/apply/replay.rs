@@ -85,7 +85,10 @@ impl Writer<'_> {
             return Ok(Vec::new());
         }
         let mut undone = Vec::new();
-        let rows = self.replay_with_fallbacks(statement, &mut undone).await?;
+        let rows = match self.restore_names(statement, &mut undone).await? {
+            true => self.replay_with_fallbacks(statement, &mut undone).await?,
+            false => Vec::new(),
+        };
         self.note_for_stand_ins(urgency(tag, sql));
         if fills_view(tag, sql) && self.options.upstream.is_some() {
             self.flush_and_wait().await?;
@@ -101,6 +104,30 @@ impl Writer<'_> {
             }
         }
         Ok(rows)
+    }
+
+    /// Undoes the renames that have overtaken a statement which used an old name. Returns `false` after a conflict.
+    async fn restore_names(
+        &mut self,
+        statement: &Statement<'_>,
+        undone: &mut Vec<Rename>,
+    ) -> Result<bool, Abort> {
+        let count = statement
+            .effects
+            .map(|it| self.renames.count_to_undo(statement.sql, it));
+        for _ in 0..count.unwrap_or_default() {
+            if !self.undo_rename(statement, undone).await? {
+                let what = format!(
+                    "{}: it uses a name that a concurrent transaction has changed, and the rename cannot be undone. Give \
+                     that name back to its object on the replica before you resume, and rename the object again afterwards",
+                    statement.tag
+                );
+                self.handle_ddl_conflict(statement.at, ConflictKind::Ddl { what })
+                    .await?;
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Undoes one more rename that may have committed after the statement ran, and adds it to

@@ -43,6 +43,8 @@ pub struct Effects {
     pub superusers: Option<Vec<String>>,
     /// Start time of the statement's transaction, in microseconds since 2000-01-01.
     pub began: Option<i64>,
+    /// The time at which the statement was recorded, in the same form.
+    pub ended: Option<i64>,
     /// The objects that the statement touched.
     pub objects: Vec<Object>,
     /// The unqualified names in the statement that exist in several schemas of the search path, as a JSON array.

@@ -207,6 +207,7 @@ BEGIN
         jsonb_strip_nulls(coalesce(effects, '{}') || jsonb_build_object('version', 2, 'login', session_user,
             'database', current_database(), 'lists_table_parts', true,
             'began', (extract(epoch FROM transaction_timestamp() - '2000-01-01 UTC') * 1000000)::bigint,
+            'ended', (extract(epoch FROM clock_timestamp() - '2000-01-01 UTC') * 1000000)::bigint,
             'defaults', CASE WHEN author IS NOT NULL AND tag ~ '^(CREATE |ALTER TABLE$|NOTICE$)'
                 THEN pgcapture.default_privileges(author) END,
             'superusers', CASE WHEN effects ? 'owners' OR statement ~* '[[:<:]](owner|authorization)[[:>:]]'

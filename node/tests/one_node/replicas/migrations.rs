@@ -110,7 +110,7 @@ async fn a_truncated_partition_is_copied_again() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
     let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TYPE e0 AS ENUM ('a'); CREATE SCHEMA s; \
-         CREATE TABLE t (id int PRIMARY KEY, e e0); CREATE FUNCTION f(e0) RETURNS int RETURN 1";
+         CREATE TABLE t (id int PRIMARY KEY, e e0); CREATE FUNCTION f(e0) RETURNS int RETURN 1; CREATE TYPE other AS ENUM ()";
     let pair = Pair::of(schema, "").await?;
     pair.follow("--whole-schema").await?;
     let source = &pair.harness.server;
@@ -123,12 +123,38 @@ async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
             "CREATE TABLE s.v (id int DEFAULT f('a'))",
             "ALTER FUNCTION f(e2) RENAME TO g; ALTER TYPE e2 RENAME TO e3; ALTER SCHEMA s RENAME TO r",
         ),
+        // The names still exist, but have changed places.
+        (
+            "CREATE TABLE w (e e3 DEFAULT 'a' CHECK (e <> 'b'))",
+            "ALTER TYPE e3 RENAME VALUE 'a' TO 'x'; ALTER TYPE e3 RENAME VALUE 'b' TO 'a'; ALTER TYPE e3 RENAME VALUE 'x' TO 'b'",
+        ),
+        (
+            "CREATE TABLE x (e e3)",
+            "ALTER TYPE e3 RENAME TO e4; ALTER TYPE other RENAME TO e3",
+        ),
     ] {
         slow.sql(&format!("BEGIN; {statement}")).await?;
         source.sql(renames).await?;
         slow.sql("COMMIT").await?;
     }
     pair.until_applied().await?;
+    assert_eq!(pair.schema_differences().await?, [""; 0]);
+
+    // A new object has the old name, so the rename cannot be undone.
+    slow.sql("BEGIN; CREATE TABLE y (e e4)").await?;
+    source
+        .sql("ALTER TYPE e4 RENAME TO e5; CREATE TYPE e4 AS ENUM ()")
+        .await?;
+    slow.sql("COMMIT").await?;
+    pair.until("halted", "the rename cannot be undone").await?;
+    pair.replica
+        .sql("ALTER TYPE e4 RENAME TO aside; ALTER TYPE e5 RENAME TO e4")
+        .await?;
+    pair.harness.node.run("replica resume r1").await?;
+    pair.until_applied().await?;
+    pair.replica
+        .sql("ALTER TYPE e4 RENAME TO e5; ALTER TYPE aside RENAME TO e4")
+        .await?;
     assert_eq!(pair.schema_differences().await?, [""; 0]);
     Ok(())
 }
