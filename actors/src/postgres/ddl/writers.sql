@@ -31,6 +31,10 @@ CREATE OR REPLACE FUNCTION pgcapture.note_type_change(types oid[], changes text[
 RETURNS boolean LANGUAGE plpgsql AS $function$
 BEGIN
     INSERT INTO pgcapture.ddl_state (kind, object, name) SELECT 'type', id, change FROM unnest(types) id, unnest(changes) change;
+    -- Reading the state could make two serializable transactions fail.
+    IF current_setting('transaction_isolation') = 'serializable' THEN
+        RETURN FOUND;
+    END IF;
     RETURN EXISTS (
         SELECT FROM pgcapture.ddl_state JOIN pg_type t ON t.oid = object WHERE kind = 'type' AND object = ANY (types) GROUP BY t.oid, typtype
         HAVING CASE typtype WHEN 'e' THEN bool_or(name IS NULL OR name IN (SELECT enumlabel FROM pg_enum WHERE enumtypid = t.oid))

@@ -27,12 +27,12 @@ found (relid, default_of, authors) AS MATERIALIZED (
         OR pg_has_role(o.oid, 'USAGE') AND has_database_privilege(o.oid, current_database(), 'TEMP')
     )
 ),
--- The code of a superuser's table runs as the role that controls it. If there are several, none may get the rights of
--- another, so it runs as pgcapture_replay. Without the source's owners, the session's own tables go to that role instead.
 -- The stand-in of a superuser counts as a superuser, because it has privileges on every replicated table.
 superuser_stand_ins AS (
-    SELECT oid FROM pg_roles WHERE shobj_description(oid, 'pg_authid') = $superuser_comment
+    SELECT objoid AS oid FROM pg_shdescription WHERE classoid = 'pg_authid'::regclass AND description = $superuser_comment
 ),
+-- The code of a superuser's table runs as the role that controls it. If there are several, none may get the rights of
+-- another, so it runs as pgcapture_replay. Without the source's owners, the session's own tables go to that role instead.
 delegates AS (
     SELECT relid, CASE count(DISTINCT author) WHEN 1 THEN pg_get_userbyid(min(author)) ELSE $stand_in END AS role_name
     FROM found INNER JOIN subjects AS s ON s.oid = relid INNER JOIN pg_roles AS o ON o.oid = s.relowner,

@@ -73,6 +73,18 @@ async fn a_table_is_copied_only_if_rows_can_arrive_in_a_types_earlier_form_on_ea
         assert_eq!(pair.row_differences().await?, [""; 0], "{change}");
     }
 
+    // Two serializable changes of unrelated types both commit.
+    let begin = "BEGIN ISOLATION LEVEL SERIALIZABLE; ALTER TYPE";
+    migration
+        .sql(&format!("{begin} mood RENAME VALUE 'good' TO 'fair'"))
+        .await?;
+    writer
+        .sql(&format!("{begin} address ADD ATTRIBUTE bell int"))
+        .await?;
+    migration.sql("COMMIT").await?;
+    writer.sql("COMMIT").await?;
+    pair.until_applied().await?;
+
     // The migration's snapshot does not see the writer's table.
     migration
         .sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
