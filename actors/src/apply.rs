@@ -25,6 +25,8 @@ mod promotions;
 
 mod statement;
 
+mod renames;
+
 mod replay;
 
 mod schema;

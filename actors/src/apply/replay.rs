@@ -25,11 +25,11 @@ use pgcapture_engine::{
     },
     checkpoint::Checkpoint,
     dump::TableName,
-    lsn::PgTime,
 };
 use tracing::{debug, info, warn};
 
 use super::{
+    renames::Undone,
     row_by_row::{RELEASE_SAVEPOINT, SAVEPOINT, redacted},
     statement::{Attempt, Statement, drop_by_name, first_attempt},
     writer::{Abort, Writer},
@@ -84,11 +84,8 @@ impl Writer<'_> {
         {
             return Ok(Vec::new());
         }
-        let mut undone = Vec::new();
-        let rows = match self.restore_names(statement, &mut undone).await? {
-            true => self.replay_with_fallbacks(statement, &mut undone).await?,
-            false => Vec::new(),
-        };
+        let mut undone = Undone::default();
+        let rows = self.replay_with_fallbacks(statement, &mut undone).await?;
         self.note_for_stand_ins(urgency(tag, sql));
         if fills_view(tag, sql) && self.options.upstream.is_some() {
             self.flush_and_wait().await?;
@@ -96,73 +93,8 @@ impl Writer<'_> {
                 self.session.watch_view(&view).await?;
             }
         }
-        for rename in undone.iter().rev() {
-            if let Err(error) = self.rename(&rename.sql, rename).await? {
-                let what = format!("repeating a concurrent rename: {}", redacted(&error));
-                self.handle_ddl_conflict(statement.at, ConflictKind::Ddl { what })
-                    .await?;
-            }
-        }
+        self.redo_renames(at, undone).await?;
         Ok(rows)
-    }
-
-    /// Undoes the renames that have overtaken a statement which used an old name. Returns `false` after a conflict.
-    async fn restore_names(
-        &mut self,
-        statement: &Statement<'_>,
-        undone: &mut Vec<Rename>,
-    ) -> Result<bool, Abort> {
-        let count = statement
-            .effects
-            .map(|it| self.renames.count_to_undo(statement.sql, it));
-        for _ in 0..count.unwrap_or_default() {
-            if !self.undo_rename(statement, undone).await? {
-                let what = format!(
-                    "{}: it uses a name that a concurrent transaction has changed, and the rename cannot be undone. Give \
-                     that name back to its object on the replica before you resume, and rename the object again afterwards",
-                    statement.tag
-                );
-                self.handle_ddl_conflict(statement.at, ConflictKind::Ddl { what })
-                    .await?;
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Undoes one more rename that may have committed after the statement ran, and adds it to
-    /// `undone`. Returns whether there was one.
-    async fn undo_rename(
-        &mut self,
-        statement: &Statement<'_>,
-        undone: &mut Vec<Rename>,
-    ) -> Result<bool, Abort> {
-        let next = self.concurrent_renames(statement).nth(undone.len());
-        let Some(rename) = next.cloned() else {
-            return Ok(false);
-        };
-        // If this fails, the caller reports the statement's own error.
-        let is_undone = self.rename(&rename.undo_sql, &rename).await?.is_ok();
-        undone.extend(is_undone.then_some(rename));
-        Ok(is_undone)
-    }
-
-    async fn rename(
-        &mut self,
-        sql: &str,
-        rename: &Rename,
-    ) -> Result<Result<(), Box<ServerError>>, Abort> {
-        let attempt = Attempt {
-            sql: sql.to_owned(),
-            context: rename.context.clone(),
-            setup: rename.setup.clone(),
-            ..Attempt::default()
-        };
-        let renamed = Box::pin(self.try_ddl(&attempt)).await?;
-        if renamed.is_ok() {
-            self.release_savepoint().await?;
-        }
-        Ok(renamed.map(drop))
     }
 
     /// Returns the first attempt at a statement, and the inputs for its fallbacks.
@@ -226,12 +158,6 @@ impl Writer<'_> {
         Ok((attempt, circumstances))
     }
 
-    /// Returns the renames that may have committed after the statement ran, the latest first.
-    fn concurrent_renames(&self, statement: &Statement<'_>) -> impl Iterator<Item = &Rename> {
-        let began = statement.effects.and_then(|it| it.began).into_iter();
-        began.flat_map(|began| self.renames.committed_since(PgTime(began)))
-    }
-
     /// Returns whether the replica has none of the objects that the statement touched on the source,
     /// and does not need them.
     async fn lacks_objects(&mut self, statement: &Statement<'_>) -> Result<bool, Abort> {
@@ -282,10 +208,11 @@ impl Writer<'_> {
     async fn replay_with_fallbacks(
         &mut self,
         statement: &Statement<'_>,
-        undone: &mut Vec<Rename>,
+        undone: &mut Undone,
     ) -> Result<Vec<RowsWritten>, Abort> {
         let Statement { at, tag, .. } = *statement;
         let (mut attempt, mut circumstances) = self.prepare_attempt(statement).await?;
+        self.undo_later_renames(statement, undone).await?;
         let mut tried = Vec::new();
         let rename_count = self.concurrent_renames(statement).count();
         // The objects must be missing both before and after each concurrent rename.
@@ -308,7 +235,7 @@ impl Writer<'_> {
             if is_undefined(&error.sqlstate) && self.undo_rename(statement, undone).await? {
                 continue;
             }
-            circumstances.is_unneeded |= lacks_objects && undone.len() == rename_count;
+            circumstances.is_unneeded |= lacks_objects && undone.count() == rename_count;
             let Some(fallback) = circumstances.fallback(&error.sqlstate, &tried) else {
                 let stand_in = attempt
                     .context
@@ -564,7 +491,7 @@ impl Writer<'_> {
     }
 
     /// Releases the savepoint, keeping its changes.
-    async fn release_savepoint(&mut self) -> Result<(), Abort> {
+    pub(super) async fn release_savepoint(&mut self) -> Result<(), Abort> {
         self.session.run(RELEASE_SAVEPOINT);
         self.flush_and_wait().await?;
         self.session.deallocate_prepared().await?;
@@ -598,7 +525,7 @@ impl Writer<'_> {
     }
 
     /// Sets a savepoint and runs a statement. On success the savepoint stays open.
-    async fn try_ddl(
+    pub(super) async fn try_ddl(
         &mut self,
         attempt: &Attempt,
     ) -> Result<Result<ReplayEffects, Box<ServerError>>, Abort> {
@@ -673,7 +600,7 @@ impl Writer<'_> {
         &mut self,
         statement: &Statement<'_>,
         replayed: ReplayEffects,
-        undone: &mut Vec<Rename>,
+        undone: &mut Undone,
     ) -> Result<Vec<RowsWritten>, Abort> {
         let Statement { at, tag, .. } = *statement;
         let ReplayEffects { mut dropped, rows } = replayed;

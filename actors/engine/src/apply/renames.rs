@@ -1,8 +1,8 @@
 //! Remembers replayed renames that can overtake another transaction's DDL.
 //!
-//! PostgreSQL does not lock a type, routine, sequence or schema against a rename when a statement only
+//! PostgreSQL does not lock a type, enum label, routine, sequence or schema against a rename when a statement only
 //! names it. If the rename commits first, that statement reaches a replica with a name that no longer
-//! exists. The applier then undoes the latest renames for the duration of the statement.
+//! exists, or that belongs to another object. The applier then undoes the latest renames for the duration of the statement.
 
 use std::collections::VecDeque;
 
@@ -28,15 +28,73 @@ const OBJECTS: [&str; 9] = [
     "TYPE",
 ];
 
+/// A temporary change of a name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Step {
+    pub sql: String,
+    pub reverse_sql: String,
+}
+
+/// The text of a rename, split at the two names.
+#[derive(Clone, Debug)]
+struct Parts {
+    before: String,
+    old: String,
+    between: String,
+    new: String,
+    is_label: bool,
+}
+
+impl Parts {
+    /// Parses `ALTER … old [(arguments)] RENAME TO new` and `ALTER TYPE … RENAME VALUE old TO new`.
+    fn parse(sql: &str) -> Option<Self> {
+        let words = significant_words(sql);
+        let is = |word: &str, keyword| word.eq_ignore_ascii_case(keyword);
+        let [alter, object, middle @ .., to, _] = words.as_slice() else {
+            return None;
+        };
+        if !is(alter, "ALTER") || !is(to, "TO") || !OBJECTS.iter().any(|it| is(object, it)) {
+            return None;
+        }
+        let (name_length, is_label) = match middle {
+            [.., rename, value, _] if is(rename, "RENAME") && is(value, "VALUE") => {
+                (middle.len(), true)
+            }
+            [name @ .., rename] if is(rename, "RENAME") => {
+                (name.iter().take_while(|it| *it != "(").count(), false)
+            }
+            _ => return None,
+        };
+        let (before, [old, between @ .., new]) =
+            words.split_at_checked(name_length.checked_sub(1)? + 2)?
+        else {
+            return None;
+        };
+        Some(Self {
+            before: before.join(" "),
+            old: old.clone(),
+            between: between.join(" "),
+            new: new.clone(),
+            is_label,
+        })
+    }
+
+    fn step(&self, from: &str, to: &str) -> Step {
+        let sql = |from, to| format!("{} {from} {} {to}", self.before, self.between);
+        Step {
+            sql: sql(from, to),
+            reverse_sql: sql(to, from),
+        }
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct Rename {
     at: Checkpoint,
     /// `None` while its transaction is being replayed.
     committed_at: Option<PgTime>,
-    pub sql: String,
-    pub undo_sql: String,
-    /// The session state in which `sql` and `undo_sql` run, so that neither has more privileges than the
-    /// original rename.
+    parts: Parts,
+    /// The session state in which its [`Step`]s run, so that they have no more privileges than the original rename.
     pub context: Context,
     /// The rights of the stand-in that ran the rename, if one did.
     pub setup: Option<Setup>,
@@ -45,7 +103,22 @@ pub struct Rename {
 impl Rename {
     #[must_use]
     pub fn is_of_schema(&self) -> bool {
-        words(&self.sql, 2) == ["ALTER", "SCHEMA"]
+        words(&self.parts.before, 2) == ["ALTER", "SCHEMA"]
+    }
+
+    /// Returns the step that gives the object its old name back.
+    #[must_use]
+    pub fn undo(&self) -> Step {
+        self.parts.step(&self.parts.new, &self.parts.old)
+    }
+
+    /// Returns the step that frees the old name if a newer object has it.
+    #[must_use]
+    pub fn move_aside(&self) -> Step {
+        let name = format!("pgcapture_aside_{}_{}", self.at.lsn.0, self.at.seq);
+        let quote = if self.parts.is_label { "'" } else { "" };
+        self.parts
+            .step(&self.parts.old, &format!("{quote}{name}{quote}"))
     }
 }
 
@@ -55,7 +128,7 @@ pub struct Renames(VecDeque<Rename>);
 impl Renames {
     /// Remembers a replayed statement if it is a rename.
     pub fn record(&mut self, at: Checkpoint, sql: &str, context: &Context, setup: Option<&Setup>) {
-        let Some(undo_sql) = undo_sql(sql) else {
+        let Some(parts) = Parts::parse(sql) else {
             return;
         };
         if self.0.len() == RENAMES_MAX {
@@ -64,8 +137,7 @@ impl Renames {
         self.0.push_back(Rename {
             at,
             committed_at: None,
-            sql: sql.to_owned(),
-            undo_sql,
+            parts,
             context: context.clone(),
             setup: setup.cloned(),
         });
@@ -88,30 +160,26 @@ impl Renames {
         self.0.retain(|it| it.at.lsn <= position.lsn);
     }
 
-    /// Returns the renames that other transactions have committed since `began`, the latest first.
-    pub fn committed_since(&self, began: PgTime) -> impl Iterator<Item = &Rename> {
+    /// Returns the renames that other transactions have committed since `time`, the latest first.
+    pub fn committed_since(&self, time: PgTime) -> impl Iterator<Item = &Rename> {
         let renames = self.0.iter().rev();
-        renames.filter(move |it| it.committed_at >= Some(began))
+        renames.filter(move |it| it.committed_at >= Some(time))
     }
 }
 
-/// Returns the statement that reverses `ALTER … name [(arguments)] RENAME TO new`.
-fn undo_sql(sql: &str) -> Option<String> {
-    let tokens = Tokens(sql).filter(|it| it.kind != Kind::Space && it.text != ";");
-    let mut words = Vec::from_iter(tokens.map(|it| it.text));
-    let [alter, object, name @ .., rename, to, _] = words.as_slice() else {
-        return None;
-    };
-    let is_rename = [(alter, "ALTER"), (rename, "RENAME"), (to, "TO")]
-        .iter()
-        .all(|(word, keyword)| word.eq_ignore_ascii_case(keyword));
-    if !is_rename || !OBJECTS.iter().any(|it| it.eq_ignore_ascii_case(object)) {
-        return None;
+/// Returns the tokens without spaces, comments and semicolons. A quoted token stays whole even if it has a doubled quote.
+fn significant_words(sql: &str) -> Vec<String> {
+    let (mut words, mut previous) = (Vec::<String>::new(), Kind::Space);
+    for token in Tokens(sql) {
+        let is_quoted = token.kind == Kind::Quoted && previous == Kind::Quoted;
+        match words.last_mut().filter(|_| is_quoted) {
+            Some(word) => word.push_str(token.text),
+            None if token.kind == Kind::Space || token.text == ";" => {}
+            None => words.push(token.text.to_owned()),
+        }
+        previous = token.kind;
     }
-    let name_length = name.iter().take_while(|it| **it != "(").count();
-    let (old, new) = (name_length.checked_sub(1)? + 2, words.len() - 1);
-    words.swap(old, new);
-    Some(words.join(" "))
+    words
 }
 
 #[cfg(test)]
@@ -134,11 +202,19 @@ mod tests {
                 "ALTER SEQUENCE IF EXISTS a RENAME TO b",
                 Some("ALTER SEQUENCE IF EXISTS b RENAME TO a"),
             ),
-            ("ALTER TYPE a RENAME VALUE 'x' TO 'y'", None),
+            (
+                "ALTER TYPE a RENAME VALUE 'it''s' TO'y'",
+                Some("ALTER TYPE a RENAME VALUE 'y' TO 'it''s'"),
+            ),
+            (
+                r#"ALTER SCHEMA "a""b" RENAME TO c"#,
+                Some(r#"ALTER SCHEMA c RENAME TO "a""b""#),
+            ),
             ("ALTER TYPE a RENAME ATTRIBUTE x TO y", None),
             ("ALTER TABLE a RENAME TO b", None),
         ] {
-            assert_eq!(undo_sql(sql).as_deref(), undo, "{sql}");
+            let step = Parts::parse(sql).map(|it| it.step(&it.new, &it.old).sql);
+            assert_eq!(step.as_deref(), undo, "{sql}");
         }
     }
 

@@ -132,29 +132,22 @@ async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
             "CREATE TABLE x (e e3)",
             "ALTER TYPE e3 RENAME TO e4; ALTER TYPE other RENAME TO e3",
         ),
+        // New objects have taken the names.
+        (
+            "CREATE TABLE y (e e4 DEFAULT 'a')",
+            "ALTER TYPE e4 RENAME VALUE 'a' TO 'it''s'; ALTER TYPE e4 ADD VALUE 'a'; ALTER TYPE e4 RENAME TO e5; CREATE TYPE e4 AS ENUM ()",
+        ),
+        // The renamed object is gone, and the statement has nothing to do with it.
+        (
+            "CREATE TABLE z (e e5)",
+            "ALTER TYPE e4 RENAME TO gone; CREATE TYPE e4 AS ENUM (); DROP TYPE gone",
+        ),
     ] {
         slow.sql(&format!("BEGIN; {statement}")).await?;
         source.sql(renames).await?;
         slow.sql("COMMIT").await?;
     }
     pair.until_applied().await?;
-    assert_eq!(pair.schema_differences().await?, [""; 0]);
-
-    // A new object has the old name, so the rename cannot be undone.
-    slow.sql("BEGIN; CREATE TABLE y (e e4)").await?;
-    source
-        .sql("ALTER TYPE e4 RENAME TO e5; CREATE TYPE e4 AS ENUM ()")
-        .await?;
-    slow.sql("COMMIT").await?;
-    pair.until("halted", "the rename cannot be undone").await?;
-    pair.replica
-        .sql("ALTER TYPE e4 RENAME TO aside; ALTER TYPE e5 RENAME TO e4")
-        .await?;
-    pair.harness.node.run("replica resume r1").await?;
-    pair.until_applied().await?;
-    pair.replica
-        .sql("ALTER TYPE e4 RENAME TO e5; ALTER TYPE aside RENAME TO e4")
-        .await?;
     assert_eq!(pair.schema_differences().await?, [""; 0]);
     Ok(())
 }
