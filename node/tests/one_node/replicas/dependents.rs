@@ -72,7 +72,15 @@ async fn a_table_is_copied_only_if_rows_can_arrive_in_a_types_earlier_form_on_ea
         pair.until_applied().await?;
         assert_eq!(pair.row_differences().await?, [""; 0], "{change}");
     }
+    change_types_above_read_committed(&pair).await
+}
 
+async fn change_types_above_read_committed(pair: &Pair) -> Result<()> {
+    let source = &pair.harness.server;
+    let (writer, migration) = (
+        source.session("postgres").await?,
+        source.session("postgres").await?,
+    );
     // Two serializable changes of unrelated types both commit.
     let begin = "BEGIN ISOLATION LEVEL SERIALIZABLE; ALTER TYPE";
     migration
