@@ -79,7 +79,7 @@ SELECT
     e.tree,
     found.*,
     -- REASSIGN OWNED gives the function to another role.
-    EXISTS (SELECT 1 FROM pg_proc WHERE oid = to_regproc('pg_temp.pgcapture_read_' || o.oid) AND proowner = o.oid) AS is_installed,
+    o.oid IN (SELECT proowner FROM pg_proc WHERE oid = to_regproc('pg_temp.pgcapture_read_' || o.oid)) AS is_installed,
     CASE
         WHEN pg_is_in_recovery() THEN 'a standby cannot run the query as another role'
         WHEN pg_has_role(o.oid, current_user, 'MEMBER') THEN 'another role owns one of its partitions or parents'

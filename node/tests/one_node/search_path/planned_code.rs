@@ -82,6 +82,19 @@ async fn check_dumps(harness: &Harness) -> Result<()> {
         finished(harness, &dump, RISKY_ROWS).await?;
     }
     assert_eq!(runs(server, &mut from), as_owner(&[]));
+
+    // REASSIGN OWNED has the same effect on the functions of the pooled sessions.
+    let reassign = "DO $$ DECLARE name regprocedure; BEGIN FOR name IN SELECT oid FROM pg_proc WHERE proname ~ '^pgcapture_read' \
+         LOOP EXECUTE format('ALTER FUNCTION %s OWNER TO postgres', name); END LOOP; ASSERT FOUND; END $$";
+    server.sql(reassign).await?;
+    let dump = start_dump(harness, "--table risky.*").await?;
+    finished(harness, &dump, RISKY_ROWS).await?;
+    // A session evaluates some of the code only once.
+    let again = runs(server, &mut from);
+    assert!(
+        !again.is_empty() && again.is_subset(&as_owner(&[])),
+        "{again:?}"
+    );
     node.run("replica rm own --yes").await.map(drop)
 }
 
