@@ -26,12 +26,11 @@ DECLARE
     types constant oid[] := ARRAY(
         SELECT DISTINCT coalesce((SELECT reltype FROM pg_class WHERE tableoid = classid AND oid = objid), objid)
         FROM pg_event_trigger_ddl_commands() WHERE classid IN ('pg_type'::regclass, 'pg_class'::regclass));
-    ids constant oid[] := pgcapture.type_users(types, NULL::xid);
     label_verb text;
     is_ambiguous boolean;
     written oid[];
 BEGIN
-    IF ids = '{}' AND tag <> 'ALTER TYPE' THEN
+    IF tag <> 'ALTER TYPE' AND pgcapture.type_users(types, NULL::xid) = '{}' THEN
         RETURN;
     END IF;
     SELECT lower(substring(words FROM '(?i)[[:<:]](add|rename)[[:space:]]+value[[:>:]]')) INTO label_verb
@@ -45,7 +44,7 @@ BEGIN
     END IF;
     written := ARRAY(SELECT unnest(pgcapture.with_ancestors(id)) FROM pgcapture.open_writers());
     PERFORM CASE WHEN is_ambiguous OR id = ANY (written) THEN pgcapture.report_stale(id, ''::text)
-        ELSE pgcapture.tell_of_table('table_stale', id, ''::text) END FROM unnest(ids) id;
+        ELSE pgcapture.tell_of_table('table_stale', id, ''::text) END FROM unnest(pgcapture.type_users(types, NULL::xid)) id;
     PERFORM pgcapture.note_migrations(types, is_ambiguous) WHERE tag = 'ALTER TYPE';
 END
 $function$;
