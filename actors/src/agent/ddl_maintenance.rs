@@ -2,9 +2,9 @@
 
 use pgcapture_engine::codes::{
     source::{DDL_MISSING, DDL_OUTDATED, NAME},
-    source_ddl::DDL_ALTERED,
+    source_ddl::{DDL_ALTERED, STATE_UNCHECKED},
 };
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use super::{host::CaptureSpec, parts::PipelineParts, status::Diagnostic, warnings};
 use crate::postgres::{
@@ -51,17 +51,17 @@ pub(super) async fn recover(
     parts: &PipelineParts,
     connection: &mut Connection,
 ) -> Result<(), PgError> {
-    match recover_ddl_state(connection, &parts.spec.publication).await {
-        Err(PgError::Server(error)) => {
-            warn!(
-                source = parts.spec.source,
-                %error,
-                "cannot check the state of the event triggers; if PostgreSQL has just crashed or failed over, verify the replicas"
-            );
-            Ok(())
-        }
-        result => result,
-    }
+    let warning = match recover_ddl_state(connection, &parts.spec.publication).await {
+        Ok(()) => None,
+        Err(PgError::Server(error)) => Some(Diagnostic {
+            code: STATE_UNCHECKED.code,
+            text: format!("{}: {error}", STATE_UNCHECKED.title),
+            next: STATE_UNCHECKED.next.replace(NAME, &parts.spec.source),
+        }),
+        Err(error) => return Err(error),
+    };
+    warnings::update(parts, &[STATE_UNCHECKED.code], Vec::from_iter(warning));
+    Ok(())
 }
 
 /// Warns while required DDL capture is missing, or the setting `event_triggers` keeps installed triggers from firing.

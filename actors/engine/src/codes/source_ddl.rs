@@ -2,7 +2,12 @@
 
 use super::ErrorCode;
 
-pub const ALL: &[&ErrorCode] = &[&SLOW_EVENT_TRIGGERS, &NOT_REMOVED, &DDL_ALTERED];
+pub const ALL: &[&ErrorCode] = &[
+    &SLOW_EVENT_TRIGGERS,
+    &NOT_REMOVED,
+    &STATE_UNCHECKED,
+    &DDL_ALTERED,
+];
 
 pub const SLOW_EVENT_TRIGGERS: ErrorCode = ErrorCode {
     code: "PGC-S45",
@@ -21,6 +26,16 @@ pub const NOT_REMOVED: ErrorCode = ErrorCode {
            A running pg_dump is the usual cause, because it locks pgcapture's tables. The source stays \
            paused, so that the removal can be repeated.",
     next: "Remove the cause and run the command again. To leave the objects in the database, add --keep-slot.",
+};
+
+pub const STATE_UNCHECKED: ErrorCode = ErrorCode {
+    code: "PGC-S47",
+    title: "the state of the event triggers could not be checked",
+    text: "A crash or failover of PostgreSQL empties the table pgcapture.ddl_state. Whenever capture starts, the node \
+           rebuilds that state if necessary. The server has rejected that step, usually because the table was locked. \
+           Capture continues, but after a crash or failover the stream can lack the report of a recent type change.",
+    next: "Remove the cause, then run `pgcapture source pause NAME` and `pgcapture source resume NAME`. If PostgreSQL has \
+           just crashed or failed over, also verify each replica.",
 };
 
 pub const DDL_ALTERED: ErrorCode = ErrorCode {

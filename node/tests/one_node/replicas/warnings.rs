@@ -55,6 +55,25 @@ async fn an_unlogged_table_a_partition_identity_and_a_disabled_trigger_are_repor
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_source_warns_if_it_starts_without_checking_the_state_of_the_triggers() -> Result<()> {
+    let pair = Pair::of(T, "").await?;
+    let (server, node) = (&pair.harness.server, &pair.harness.node);
+    let restart_until = async |is_warned: bool| {
+        node.run("source pause shop").await?;
+        node.run("source resume shop").await?;
+        node.until_source("shop", "the warning to change", |status| {
+            status.warnings.iter().any(|it| it.code == "PGC-S47") == is_warned
+        })
+        .await
+    };
+    let holder = server.session("postgres").await?;
+    holder.sql("BEGIN; LOCK pgcapture.ddl_state").await?;
+    restart_until(true).await?;
+    holder.sql("COMMIT").await?;
+    restart_until(false).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_checks_name_another_locale_unpublished_data_and_missing_privileges() -> Result<()> {
     let Some(setup) = Server::setup().with_major(15..)? else {
         return Ok(());
