@@ -25,6 +25,8 @@ mod promotions;
 
 mod statement;
 
+mod savepoint;
+
 mod renames;
 
 mod replay;

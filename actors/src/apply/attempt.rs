@@ -165,7 +165,11 @@ impl Attempt<'_> {
                 let of_source = hooks_of_source(&mut upstream.connect().await?).await?;
                 session.classify_hooks(&of_source).await?;
             }
+            let renames = session
+                .load_renames(&options.id, self.last_read.lsn)
+                .await?;
             self.writer.has_stale = session.has_stale().await?;
+            self.writer.renames = renames.into();
         }
         self.writer.skips = skips;
         self.writer.session.load_hooks().await?;
@@ -387,7 +391,7 @@ impl Attempt<'_> {
     /// Records the end of a source transaction, and commits if the batch is complete.
     async fn end(&mut self, at: Checkpoint, commit_time: PgTime) -> Result<(), Abort> {
         self.schema.end(&mut self.writer, at).await?;
-        self.writer.renames.end_transaction(commit_time);
+        self.writer.commit_renames(commit_time)?;
         if self.schema.has_changed_defaults {
             self.writer.defaults_changed_at = commit_time;
         }

@@ -5,7 +5,8 @@
 use pgcapture_engine::{
     apply::{
         conflict::ConflictKind,
-        renames::{Rename, Step},
+        fallback::is_undefined,
+        renames::{Mentions, Rename, Step},
     },
     checkpoint::Checkpoint,
     lsn::PgTime,
@@ -18,9 +19,6 @@ use super::{
     writer::{Abort, Writer},
 };
 use crate::postgres::ServerError;
-
-/// The SQLSTATEs for a name that a type or label, a routine, a schema or a sequence already has.
-const DUPLICATE_NAME: [&str; 4] = ["42710", "42723", "42P06", "42P07"];
 
 /// The renames that are undone for one statement.
 #[derive(Default)]
@@ -47,53 +45,88 @@ impl Writer<'_> {
         began.flat_map(|began| self.renames.committed_since(PgTime(began)))
     }
 
-    /// Undoes the renames that certainly committed after the statement ran. It could otherwise succeed on another object that
-    /// now has one of their old names. A rename that cannot be undone is passed over, because its object has usually been dropped.
-    pub(super) async fn undo_later_renames(
-        &mut self,
-        statement: &Statement<'_>,
-        undone: &mut Undone,
-    ) -> Result<(), Abort> {
-        let ended = statement.effects.and_then(|it| it.ended);
-        let count = ended.map_or(0, |it| self.renames.committed_since(PgTime(it)).count());
-        for index in 1..=count {
-            self.undo_rename(statement, undone).await?;
-            undone.count = index;
+    /// Ends the source transaction, and stores its renames in the replica's transaction.
+    pub(super) fn commit_renames(&mut self, commit_time: PgTime) -> Result<(), Abort> {
+        let renames = self.renames.end_transaction(commit_time);
+        if !renames.is_empty() && self.options.upstream.is_some() {
+            self.session.store_renames(&self.options.id, &renames)?;
         }
         Ok(())
     }
 
-    /// Undoes one more rename that may have committed after the statement ran. Returns whether that has succeeded.
+    /// Undoes the renames that committed after the statement ran and can change its meaning. The statement could otherwise
+    /// succeed on another object that now has one of their old names. Returns the reason if it must not run.
+    pub(super) async fn undo_later_renames(
+        &mut self,
+        statement: &Statement<'_>,
+        attempt: &Attempt,
+        undone: &mut Undone,
+    ) -> Result<Option<String>, Abort> {
+        let Some(ended) = statement.effects.and_then(|it| it.ended).map(PgTime) else {
+            return Ok(None);
+        };
+        let mentions = Mentions::of(&attempt.sql);
+        let renames = match self.renames.affecting(&mentions, ended) {
+            Ok(renames) => renames,
+            Err(error) => return Ok(Some(error.to_string())),
+        };
+        for rename in renames {
+            undone.count += 1;
+            if let Err(error) = self.try_undo(&rename, undone).await?
+                && rename.blocks(&mentions, &error.sqlstate)
+            {
+                return Ok(Some(format!(
+                    "cannot undo `{rename}`, which committed after the statement ran: {}",
+                    redacted(&error)
+                )));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Undoes one more rename that may have committed after the statement ran. Returns whether that has succeeded. After a
+    /// failure, the caller reports the statement's own error.
     pub(super) async fn undo_rename(
         &mut self,
         statement: &Statement<'_>,
         undone: &mut Undone,
     ) -> Result<bool, Abort> {
-        let next = self.concurrent_renames(statement).nth(undone.count);
-        let Some(rename) = next.cloned() else {
-            return Ok(false);
+        loop {
+            let next = self.concurrent_renames(statement).nth(undone.count);
+            let Some(rename) = next.cloned() else {
+                return Ok(false);
+            };
+            match self.try_undo(&rename, undone).await? {
+                Ok(()) => {
+                    undone.count += 1;
+                    return Ok(true);
+                }
+                // The renamed object has been dropped.
+                Err(error) if is_undefined(&error.sqlstate) => undone.count += 1,
+                Err(error) => {
+                    let (log, error) = (&self.options.id, redacted(&error));
+                    debug!(log, error, "cannot undo a concurrent rename");
+                    return Ok(false);
+                }
+            }
+        }
+    }
+
+    async fn try_undo(
+        &mut self,
+        rename: &Rename,
+        undone: &mut Undone,
+    ) -> Result<Result<(), Box<ServerError>>, Abort> {
+        let Err(error) = self.take_step(rename, rename.undo(), undone).await? else {
+            return Ok(Ok(()));
         };
-        let mut result = self.take_step(&rename, rename.undo(), undone).await?;
-        if result
-            .as_ref()
-            .is_err_and(|it| DUPLICATE_NAME.contains(&it.sqlstate.as_str()))
-            && self
-                .take_step(&rename, rename.move_aside(), undone)
-                .await?
-                .is_ok()
-        {
-            result = self.take_step(&rename, rename.undo(), undone).await?;
+        let Some(step) = rename.remedy(&error.sqlstate) else {
+            return Ok(Err(error));
+        };
+        match self.take_step(rename, step, undone).await? {
+            Ok(()) => self.take_step(rename, rename.undo(), undone).await,
+            Err(error) => Ok(Err(error)),
         }
-        // After a failure, the caller reports the statement's own error.
-        match &result {
-            Ok(()) => undone.count += 1,
-            Err(error) => debug!(
-                log = self.options.id,
-                error = redacted(error),
-                "cannot undo a concurrent rename"
-            ),
-        }
-        Ok(result.is_ok())
     }
 
     /// Gives the objects their current names back.

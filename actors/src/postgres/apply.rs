@@ -24,6 +24,8 @@ pub(super) mod readers;
 
 mod referencing;
 
+mod renames;
+
 mod replay;
 
 mod resolution;

@@ -17,6 +17,7 @@ mod partial_schema;
 mod partitions;
 mod privileges;
 mod regression;
+mod renames;
 mod repair;
 mod rows;
 mod schema;

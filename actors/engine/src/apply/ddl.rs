@@ -9,6 +9,8 @@
 
 use std::borrow::Cow;
 
+use serde::{Deserialize, Serialize};
+
 use super::change::{Change, Value};
 use crate::{decode::charset::quote_escapes, tables::coverage::quote_ident};
 
@@ -33,7 +35,7 @@ pub enum Replay {
 const REPLAYED_COLUMNS: [&str; 5] = ["query", "search_path", "role", "settings", "effects"];
 
 /// The session state in which a statement ran on the source.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Context {
     pub search_path: String,
     pub role: Option<String>,

@@ -9,7 +9,7 @@ use std::{
     fmt,
 };
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::change::Change;
 use super::schema::unquoted;
@@ -127,7 +127,7 @@ pub struct Rights {
 }
 
 /// A privilege that a role has on an object, directly or through other roles.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Privilege {
     pub role: String,
     /// The object type as written in `GRANT`, such as `ROUTINE`.

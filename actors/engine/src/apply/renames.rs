@@ -4,16 +4,25 @@
 //! names it. If the rename commits first, that statement reaches a replica with a name that no longer
 //! exists, or that belongs to another object. The applier then undoes the latest renames for the duration of the statement.
 
-use std::collections::VecDeque;
+use std::{
+    collections::{HashSet, VecDeque},
+    fmt,
+};
+
+use serde::{Deserialize, Serialize};
 
 use super::{
     ddl::{Context, Kind, Tokens, words},
+    fallback::is_undefined,
     stand_ins::Setup,
 };
 use crate::{checkpoint::Checkpoint, lsn::PgTime};
 
 /// The number of renames that are remembered.
-const RENAMES_MAX: usize = 64;
+pub const RENAMES_MAX: usize = 1000;
+
+/// The SQLSTATEs for a name that a type or label, a routine, a schema or a sequence already has.
+const DUPLICATE_NAME: [&str; 4] = ["42710", "42723", "42P06", "42P07"];
 
 /// The objects that can be renamed while another transaction names them.
 const OBJECTS: [&str; 9] = [
@@ -36,7 +45,7 @@ pub struct Step {
 }
 
 /// The text of a rename, split at the two names.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct Parts {
     before: String,
     old: String,
@@ -88,9 +97,40 @@ impl Parts {
     }
 }
 
-#[derive(Clone, Debug)]
+/// The words of a statement, to decide whether it can refer to a name. In doubt, it can.
+#[derive(Debug)]
+pub struct Mentions {
+    /// `None` if the statement may spell a name with escapes.
+    words: Option<HashSet<String>>,
+}
+
+impl Mentions {
+    #[must_use]
+    pub fn of(sql: &str) -> Self {
+        let has_escapes = sql.contains('\\') || sql.to_ascii_lowercase().contains("u&");
+        let words = (!has_escapes).then(|| alphanumeric_runs(sql).collect());
+        Self { words }
+    }
+
+    /// `name` is written as in SQL.
+    fn includes(&self, name: &str) -> bool {
+        // The prefix of a literal such as E'…' and a dollar quote's tag are not part of the name.
+        let is_plain = !name.contains('$') && name.find(['\'', '"']).is_none_or(|it| it == 0);
+        let words = self.words.as_ref().filter(|_| is_plain);
+        words.is_none_or(|words| alphanumeric_runs(name).all(|it| words.contains(&it)))
+    }
+}
+
+/// Splits at underscores too, because the name of a type's array is `_name`.
+fn alphanumeric_runs(text: &str) -> impl Iterator<Item = String> {
+    let runs = text.split(|it: char| !it.is_alphanumeric());
+    runs.filter(|it| !it.is_empty()).map(str::to_lowercase)
+}
+
+/// A replayed rename. Replicas store it as JSON, so a new field needs a default, here and in the types of the fields.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Rename {
-    at: Checkpoint,
+    pub at: Checkpoint,
     /// `None` while its transaction is being replayed.
     committed_at: Option<PgTime>,
     parts: Parts,
@@ -112,18 +152,53 @@ impl Rename {
         self.parts.step(&self.parts.new, &self.parts.old)
     }
 
-    /// Returns the step that frees the old name if a newer object has it.
+    /// Returns the step after which a failed [`undo`](Self::undo) can succeed: a newer object that has the old name is moved aside.
     #[must_use]
-    pub fn move_aside(&self) -> Step {
+    pub fn remedy(&self, sqlstate: &str) -> Option<Step> {
         let name = format!("pgcapture_aside_{}_{}", self.at.lsn.0, self.at.seq);
         let quote = if self.parts.is_label { "'" } else { "" };
-        self.parts
-            .step(&self.parts.old, &format!("{quote}{name}{quote}"))
+        let aside = format!("{quote}{name}{quote}");
+        DUPLICATE_NAME
+            .contains(&sqlstate)
+            .then(|| self.parts.step(&self.parts.old, &aside))
+    }
+
+    /// Returns whether a statement could use the wrong object after the undo has failed with `sqlstate`. A statement does not
+    /// depend on an object that has been dropped since.
+    #[must_use]
+    pub fn blocks(&self, statement: &Mentions, sqlstate: &str) -> bool {
+        !is_undefined(sqlstate) && statement.includes(&self.parts.old)
+    }
+
+    /// A schema can be on the statement's search path.
+    fn affects(&self, statement: &Mentions) -> bool {
+        self.is_of_schema()
+            || statement.includes(&self.parts.old)
+            || statement.includes(&self.parts.new)
     }
 }
 
+impl fmt::Display for Rename {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let step = self.parts.step(&self.parts.old, &self.parts.new);
+        formatter.write_str(&step.sql)
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "at least {RENAMES_MAX} renames committed between the statement and its commit, so its names may now refer to other objects"
+)]
+pub struct TooManyRenames;
+
 #[derive(Debug, Default)]
 pub struct Renames(VecDeque<Rename>);
+
+impl From<Vec<Rename>> for Renames {
+    fn from(oldest_first: Vec<Rename>) -> Self {
+        Self(oldest_first.into())
+    }
+}
 
 impl Renames {
     /// Remembers a replayed statement if it is a rename.
@@ -131,7 +206,7 @@ impl Renames {
         let Some(parts) = Parts::parse(sql) else {
             return;
         };
-        if self.0.len() == RENAMES_MAX {
+        if self.0.len() >= RENAMES_MAX {
             self.0.pop_front();
         }
         self.0.push_back(Rename {
@@ -143,16 +218,15 @@ impl Renames {
         });
     }
 
-    /// Records the end of the source transaction that is being replayed.
-    pub fn end_transaction(&mut self, commit_time: PgTime) {
-        for rename in self
-            .0
-            .iter_mut()
-            .rev()
-            .take_while(|it| it.committed_at.is_none())
-        {
+    /// Records the end of the source transaction that is being replayed. Returns its renames.
+    pub fn end_transaction(&mut self, commit_time: PgTime) -> Vec<Rename> {
+        let latest_first = self.0.iter_mut().rev();
+        let open = latest_first.take_while(|it| it.committed_at.is_none());
+        open.map(|rename| {
             rename.committed_at = Some(commit_time);
-        }
+            rename.clone()
+        })
+        .collect()
     }
 
     /// Forgets the renames that the replica has rolled back, given its stored position.
@@ -164,6 +238,27 @@ impl Renames {
     pub fn committed_since(&self, time: PgTime) -> impl Iterator<Item = &Rename> {
         let renames = self.0.iter().rev();
         renames.filter(move |it| it.committed_at >= Some(time))
+    }
+
+    /// Returns the renames to undo for a statement that ended at `time`, the latest first. These are the renames that can change
+    /// its meaning, and all later ones, which may have renamed the same objects again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if such a rename may have been forgotten.
+    pub fn affecting(
+        &self,
+        statement: &Mentions,
+        time: PgTime,
+    ) -> Result<Vec<Rename>, TooManyRenames> {
+        let oldest = self.0.front().and_then(|it| it.committed_at);
+        if self.0.len() >= RENAMES_MAX && oldest >= Some(time) {
+            return Err(TooManyRenames);
+        }
+        let later = Vec::from_iter(self.committed_since(time));
+        let count = later.iter().rposition(|it| it.affects(statement));
+        let count = count.map_or(0, |index| index + 1);
+        Ok(later.into_iter().take(count).cloned().collect())
     }
 }
 
@@ -239,5 +334,70 @@ mod tests {
         assert_eq!(since(&renames), [3, 2]);
         renames.roll_back_to(Checkpoint::new(Lsn(2), 0));
         assert_eq!(since(&renames), [2]);
+    }
+
+    /// Commits each statement in its own transaction, at the times 1, 2 and so on.
+    fn committed(statements: &[&str]) -> Renames {
+        let mut renames = Renames::default();
+        for (lsn, sql) in (1..).zip(statements) {
+            renames.record(Checkpoint::new(Lsn(lsn), 1), sql, &Context::default(), None);
+            renames.end_transaction(PgTime(lsn.cast_signed()));
+        }
+        renames
+    }
+
+    #[test]
+    fn renames_are_undone_back_to_the_earliest_that_the_statement_can_refer_to() {
+        let renames = committed(&[
+            "ALTER TYPE mood RENAME VALUE 'it''s' TO 'fine'",
+            "ALTER TYPE Order_State RENAME TO state",
+            "ALTER FUNCTION f() RENAME TO g",
+        ]);
+        for (sql, expected) in [
+            ("CREATE TABLE t (id int, orders int)", &[][..]),
+            ("CREATE TABLE t (id int DEFAULT G())", &[3]),
+            ("CREATE TABLE t (s _order_state)", &[3, 2]),
+            ("CREATE TABLE t (m mood[] DEFAULT $${it's}$$)", &[3, 2, 1]),
+            (r"CREATE TABLE t (m mood DEFAULT E'\x66ine')", &[3, 2, 1]),
+        ] {
+            let found = renames.affecting(&Mentions::of(sql), PgTime(1)).unwrap();
+            let found = Vec::from_iter(found.iter().map(|it| it.at.lsn.0));
+            assert_eq!(found, expected, "{sql}");
+        }
+        for sql in [
+            "ALTER SCHEMA a RENAME TO b",
+            "ALTER TYPE e RENAME VALUE $x$a$x$ TO 'b'",
+        ] {
+            let found = committed(&[sql]).affecting(&Mentions::of("DROP TYPE c"), PgTime(1));
+            assert_eq!(found.unwrap().len(), 1, "{sql}");
+        }
+    }
+
+    #[test]
+    fn a_statement_from_before_a_forgotten_rename_is_rejected() {
+        let renames = committed(&["ALTER TYPE a RENAME TO b"; RENAMES_MAX + 1]);
+        let at = |time| renames.affecting(&Mentions::of("DROP TYPE c"), PgTime(time));
+        assert_eq!(at(1).unwrap_err(), TooManyRenames);
+        assert!(at(3).unwrap().is_empty());
+    }
+
+    #[test]
+    fn a_failed_undo_blocks_only_a_statement_with_the_old_name() {
+        let rename = &committed(&["ALTER TYPE a RENAME TO b"]).0[0];
+        let blocks = |sql, sqlstate| rename.blocks(&Mentions::of(sql), sqlstate);
+        assert!(blocks("CREATE TABLE t (x a)", "42501"));
+        assert!(!blocks("CREATE TABLE t (x a)", "42704"));
+        assert!(!blocks("CREATE TABLE t (x c)", "42501"));
+    }
+
+    #[test]
+    fn a_stored_rename_is_readable() {
+        let json = r#"{"at":{"lsn":7,"seq":1},"committed_at":5,
+            "parts":{"before":"ALTER TYPE","old":"a","between":"RENAME TO","new":"b","is_label":false},
+            "context":{"search_path":"public","role":"app","settings":null},
+            "setup":{"roles":["app"],"memberships":[],"models":[],"used_schemas":[],"new_schemas":{},
+                "privileges":[{"role":"app","kind":"SCHEMA","name":"s","identity":"s","privilege":"CREATE"}]}}"#;
+        let rename: Rename = serde_json::from_str(json).unwrap();
+        assert_eq!(rename.undo().sql, "ALTER TYPE b RENAME TO a");
     }
 }

@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::{
@@ -63,7 +64,7 @@ impl Context {
 }
 
 /// What the replica needs before an author's stand-in can run a statement. All roles are named as stand-ins.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Setup {
     /// The author and the statement's new owners. They are created if they are missing.
     pub roles: Vec<String>,

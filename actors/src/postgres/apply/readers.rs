@@ -11,6 +11,7 @@ pub(in crate::postgres) const REPLICA_TABLES: &[&str] = &[
     "skips",
     "hooks",
     "handovers",
+    "renames",
     "source_catalog",
 ];
 

@@ -108,51 +108,6 @@ async fn a_truncated_partition_is_copied_again() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
-    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TYPE e0 AS ENUM ('a'); CREATE SCHEMA s; \
-         CREATE TABLE t (id int PRIMARY KEY, e e0); CREATE FUNCTION f(e0) RETURNS int RETURN 1; CREATE TYPE other AS ENUM ()";
-    let pair = Pair::of(schema, "").await?;
-    pair.follow("--whole-schema").await?;
-    let source = &pair.harness.server;
-    let slow = source.session("postgres").await?;
-    for (statement, renames) in [
-        ("ALTER TYPE e0 ADD VALUE 'b'", "ALTER TYPE e0 RENAME TO e1"),
-        // The statement's text does not name the type. Only its recorded schema fingerprint does.
-        ("CREATE TABLE u (LIKE t)", "ALTER TYPE e1 RENAME TO e2"),
-        (
-            "CREATE TABLE s.v (id int DEFAULT f('a'))",
-            "ALTER FUNCTION f(e2) RENAME TO g; ALTER TYPE e2 RENAME TO e3; ALTER SCHEMA s RENAME TO r",
-        ),
-        // The names still exist, but have changed places.
-        (
-            "CREATE TABLE w (e e3 DEFAULT 'a' CHECK (e <> 'b'))",
-            "ALTER TYPE e3 RENAME VALUE 'a' TO 'x'; ALTER TYPE e3 RENAME VALUE 'b' TO 'a'; ALTER TYPE e3 RENAME VALUE 'x' TO 'b'",
-        ),
-        (
-            "CREATE TABLE x (e e3)",
-            "ALTER TYPE e3 RENAME TO e4; ALTER TYPE other RENAME TO e3",
-        ),
-        // New objects have taken the names.
-        (
-            "CREATE TABLE y (e e4 DEFAULT 'a')",
-            "ALTER TYPE e4 RENAME VALUE 'a' TO 'it''s'; ALTER TYPE e4 ADD VALUE 'a'; ALTER TYPE e4 RENAME TO e5; CREATE TYPE e4 AS ENUM ()",
-        ),
-        // The renamed object is gone, and the statement has nothing to do with it.
-        (
-            "CREATE TABLE z (e e5)",
-            "ALTER TYPE e4 RENAME TO gone; CREATE TYPE e4 AS ENUM (); DROP TYPE gone",
-        ),
-    ] {
-        slow.sql(&format!("BEGIN; {statement}")).await?;
-        source.sql(renames).await?;
-        slow.sql("COMMIT").await?;
-    }
-    pair.until_applied().await?;
-    assert_eq!(pair.schema_differences().await?, [""; 0]);
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn ddl_on_a_type_is_replayed_after_a_new_owner_has_overtaken_it() -> Result<()> {
     let roles = "CREATE ROLE leaver; CREATE ROLE heir";
     let schema = format!(

@@ -1,0 +1,108 @@
+//! A replica replays a statement with the names that it had on the source, although a concurrent rename committed first.
+
+use pgcapture_harness::Result;
+
+use super::pair::Pair;
+
+const TYPES: &str = "CREATE TABLE done (id int PRIMARY KEY); CREATE TYPE a AS ENUM ('a'); CREATE TYPE b AS ENUM ('b')";
+const SWAP: &str = "ALTER TYPE a RENAME TO old; ALTER TYPE b RENAME TO a";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
+    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TYPE e0 AS ENUM ('a'); CREATE SCHEMA s; \
+         CREATE TABLE t (id int PRIMARY KEY, e e0); CREATE FUNCTION f(e0) RETURNS int RETURN 1; CREATE TYPE other AS ENUM ()";
+    let pair = Pair::of(schema, "").await?;
+    pair.follow("--whole-schema").await?;
+    let source = &pair.harness.server;
+    let slow = source.session("postgres").await?;
+    for (statement, renames) in [
+        ("ALTER TYPE e0 ADD VALUE 'b'", "ALTER TYPE e0 RENAME TO e1"),
+        // The statement's text does not name the type. Only its recorded schema fingerprint does.
+        ("CREATE TABLE u (LIKE t)", "ALTER TYPE e1 RENAME TO e2"),
+        (
+            "CREATE TABLE s.v (id int DEFAULT f('a'))",
+            "ALTER FUNCTION f(e2) RENAME TO g; ALTER TYPE e2 RENAME TO e3; ALTER SCHEMA s RENAME TO r",
+        ),
+        // The names still exist, but have changed places.
+        (
+            "CREATE TABLE w (e e3 DEFAULT 'a' CHECK (e <> 'b'))",
+            "ALTER TYPE e3 RENAME VALUE 'a' TO 'x'; ALTER TYPE e3 RENAME VALUE 'b' TO 'a'; ALTER TYPE e3 RENAME VALUE 'x' TO 'b'",
+        ),
+        (
+            "CREATE TABLE x (e e3)",
+            "ALTER TYPE e3 RENAME TO e4; ALTER TYPE other RENAME TO e3",
+        ),
+        // New objects have taken the names.
+        (
+            "CREATE TABLE y (e e4 DEFAULT 'a')",
+            "ALTER TYPE e4 RENAME VALUE 'a' TO 'it''s'; ALTER TYPE e4 ADD VALUE 'a'; ALTER TYPE e4 RENAME TO e5; CREATE TYPE e4 AS ENUM ()",
+        ),
+        // The renamed object is gone, and the statement has nothing to do with it.
+        (
+            "CREATE TABLE z (e e5)",
+            "ALTER TYPE e4 RENAME TO gone; CREATE TYPE e4 AS ENUM (); DROP TYPE gone",
+        ),
+    ] {
+        slow.sql(&format!("BEGIN; {statement}")).await?;
+        source.sql(renames).await?;
+        slow.sql("COMMIT").await?;
+    }
+    pair.until_applied().await?;
+    assert_eq!(pair.schema_differences().await?, [""; 0]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rename_is_undone_after_the_applier_has_restarted() -> Result<()> {
+    for options in ["--whole-schema", ""] {
+        let schema = format!("{TYPES}; CREATE TABLE uses (id int PRIMARY KEY, a a, b b)");
+        let pair = Pair::of(&schema, "").await?;
+        pair.follow(options).await?;
+        let (source, node) = (&pair.harness.server, &pair.harness.node);
+        let slow = source.session("postgres").await?;
+        slow.sql("BEGIN; CREATE TABLE t (id int PRIMARY KEY, v a)")
+            .await?;
+        source.sql(SWAP).await?;
+        pair.until_applied().await?;
+        node.run("replica pause r1").await?;
+        pair.until("paused", "").await?;
+        node.run("replica resume r1").await?;
+        slow.sql("COMMIT").await?;
+        pair.until_applied().await?;
+        let column = "SELECT udt_name FROM information_schema.columns WHERE column_name = 'v'";
+        assert_eq!(pair.replica.value(column).await?, "old", "{options}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_halts_if_it_cannot_undo_a_rename_that_the_statement_depends_on() -> Result<()> {
+    let role = "CREATE ROLE app";
+    let schema = format!(
+        "{role}; {TYPES}; GRANT CREATE ON SCHEMA public TO app; ALTER TYPE a OWNER TO app; ALTER TYPE b OWNER TO app"
+    );
+    let pair = Pair::of(&schema, "").await?;
+    pair.replica.sql(role).await?;
+    pair.follow("--whole-schema").await?;
+    let source = &pair.harness.server;
+    let (unrelated, slow) = (
+        source.session("postgres").await?,
+        source.session("postgres").await?,
+    );
+    unrelated.sql("BEGIN; CREATE TABLE u (id int)").await?;
+    slow.sql("BEGIN; CREATE TABLE t (v a)").await?;
+    let renames = "SET ROLE app; ALTER TYPE a RENAME TO old; CREATE TYPE a AS ENUM (); RESET ROLE; \
+         ALTER TYPE old OWNER TO postgres";
+    source.sql(renames).await?;
+    unrelated.sql("COMMIT").await?;
+    pair.until_applied().await?;
+    slow.sql("COMMIT").await?;
+    pair.until("halted", "cannot undo `ALTER TYPE a RENAME TO old`")
+        .await?;
+
+    pair.replica.sql("CREATE TABLE t (v old)").await?;
+    pair.harness.node.run("replica skip r1").await?;
+    pair.until_applied().await?;
+    assert_eq!(pair.schema_differences().await?, [""; 0]);
+    Ok(())
+}
