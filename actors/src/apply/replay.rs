@@ -43,6 +43,9 @@ use crate::postgres::{
 /// Maximum number of objects or facts listed in a conflict.
 const LISTED_MAX: usize = 5;
 
+const RUN_MANUALLY: &str = "before you skip the statement, run it on the replica with the current names; \
+     pgcapture.ddl_logs on the source has its text, role and search_path";
+
 fn listed(items: impl ExactSizeIterator<Item = String>) -> String {
     let more = items.len().saturating_sub(LISTED_MAX);
     let more = (more > 0).then(|| format!("{more} more"));
@@ -213,7 +216,7 @@ impl Writer<'_> {
         let Statement { at, tag, .. } = *statement;
         let (mut attempt, mut circumstances) = self.prepare_attempt(statement).await?;
         if let Some(reason) = self.undo_later_renames(statement, &attempt, undone).await? {
-            let what = format!("{tag}: {reason}");
+            let what = format!("{tag}: {reason}; {RUN_MANUALLY}");
             self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
                 .await?;
             return Ok(Vec::new());

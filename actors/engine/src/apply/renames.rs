@@ -1,7 +1,7 @@
 //! Remembers replayed renames that can overtake another transaction's DDL.
 //!
-//! PostgreSQL does not lock a type, enum label, routine, sequence or schema against a rename when a statement only
-//! names it. If the rename commits first, that statement reaches a replica with a name that no longer
+//! PostgreSQL does not lock an object against a rename when a statement only names it, such as a type, an enum label, a routine
+//! or a table's row type. If the rename commits first, that statement reaches a replica with a name that no longer
 //! exists, or that belongs to another object. The applier then undoes the latest renames for the duration of the statement.
 
 use std::{
@@ -24,18 +24,25 @@ pub const RENAMES_MAX: usize = 1000;
 /// The SQLSTATEs for a name that a type or label, a routine, a schema or a sequence already has.
 const DUPLICATE_NAME: [&str; 4] = ["42710", "42723", "42P06", "42P07"];
 
-/// The objects that can be renamed while another transaction names them.
-const OBJECTS: [&str; 9] = [
+/// The first words of the object types that can be renamed while another transaction names them.
+const OBJECTS: [&str; 13] = [
     "AGGREGATE",
     "COLLATION",
     "DOMAIN",
+    "FOREIGN",
     "FUNCTION",
+    "MATERIALIZED",
     "PROCEDURE",
     "ROUTINE",
     "SCHEMA",
     "SEQUENCE",
+    "TABLE",
     "TYPE",
+    "VIEW",
 ];
+
+/// PostgreSQL truncates a name to 63 bytes without splitting a character, so a name of this length can have longer spellings.
+const TRUNCATED_BYTES_MIN: usize = 60;
 
 /// A temporary change of a name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,8 +64,14 @@ struct Parts {
 impl Parts {
     /// Parses `ALTER … old [(arguments)] RENAME TO new` and `ALTER TYPE … RENAME VALUE old TO new`.
     fn parse(sql: &str) -> Option<Self> {
-        let words = significant_words(sql);
+        let mut words = significant_words(sql);
         let is = |word: &str, keyword| word.eq_ignore_ascii_case(keyword);
+        // An undo must fail if the object is gone. Its reversal would otherwise rename a newer object.
+        let is_optional = |pair: &[String]| is(&pair[0], "IF") && is(&pair[1], "EXISTS");
+        if let Some(index) = words.windows(2).position(is_optional) {
+            words.drain(index..index + 2);
+        }
+        words.retain(|it| it != "*");
         let [alter, object, middle @ .., to, _] = words.as_slice() else {
             return None;
         };
@@ -69,7 +82,10 @@ impl Parts {
             [.., rename, value, _] if is(rename, "RENAME") && is(value, "VALUE") => {
                 (middle.len(), true)
             }
-            [name @ .., rename] if is(rename, "RENAME") => {
+            // The guard excludes a column or a constraint that is named `rename`.
+            [name @ .., rename]
+                if is(rename, "RENAME") && !name.iter().any(|it| is(it, "RENAME")) =>
+            {
                 (name.iter().take_while(|it| *it != "(").count(), false)
             }
             _ => return None,
@@ -100,7 +116,7 @@ impl Parts {
 /// The words of a statement, to decide whether it can refer to a name. In doubt, it can.
 #[derive(Debug)]
 pub struct Mentions {
-    /// `None` if the statement may spell a name with escapes.
+    /// `None` if the statement may spell a name with escapes, or in a literal that continues on another line.
     words: Option<HashSet<String>>,
 }
 
@@ -108,7 +124,10 @@ impl Mentions {
     #[must_use]
     pub fn of(sql: &str) -> Self {
         let has_escapes = sql.contains('\\') || sql.to_ascii_lowercase().contains("u&");
-        let words = (!has_escapes).then(|| alphanumeric_runs(sql).collect());
+        let words = significant_words(sql);
+        let is_continued = |pair: &[String]| pair[0].ends_with('\'') && pair[1].starts_with('\'');
+        let is_plain = !has_escapes && !words.windows(2).any(is_continued);
+        let words = is_plain.then(|| alphanumeric_runs(sql).collect());
         Self { words }
     }
 
@@ -116,7 +135,10 @@ impl Mentions {
     fn includes(&self, name: &str) -> bool {
         // The prefix of a literal such as E'…' and a dollar quote's tag are not part of the name.
         let is_plain = !name.contains('$') && name.find(['\'', '"']).is_none_or(|it| it == 0);
-        let words = self.words.as_ref().filter(|_| is_plain);
+        let words = self
+            .words
+            .as_ref()
+            .filter(|_| is_plain && name.len() < TRUNCATED_BYTES_MIN);
         words.is_none_or(|words| alphanumeric_runs(name).all(|it| words.contains(&it)))
     }
 }
@@ -295,7 +317,7 @@ mod tests {
             ),
             (
                 "ALTER SEQUENCE IF EXISTS a RENAME TO b",
-                Some("ALTER SEQUENCE IF EXISTS b RENAME TO a"),
+                Some("ALTER SEQUENCE b RENAME TO a"),
             ),
             (
                 "ALTER TYPE a RENAME VALUE 'it''s' TO'y'",
@@ -306,7 +328,12 @@ mod tests {
                 Some(r#"ALTER SCHEMA c RENAME TO "a""b""#),
             ),
             ("ALTER TYPE a RENAME ATTRIBUTE x TO y", None),
-            ("ALTER TABLE a RENAME TO b", None),
+            (
+                "ALTER TABLE ONLY a RENAME TO b",
+                Some("ALTER TABLE ONLY b RENAME TO a"),
+            ),
+            ("ALTER TABLE a RENAME COLUMN rename TO b", None),
+            ("ALTER INDEX a RENAME TO b", None),
         ] {
             let step = Parts::parse(sql).map(|it| it.step(&it.new, &it.old).sql);
             assert_eq!(step.as_deref(), undo, "{sql}");
@@ -359,6 +386,7 @@ mod tests {
             ("CREATE TABLE t (s _order_state)", &[3, 2]),
             ("CREATE TABLE t (m mood[] DEFAULT $${it's}$$)", &[3, 2, 1]),
             (r"CREATE TABLE t (m mood DEFAULT E'\x66ine')", &[3, 2, 1]),
+            ("CREATE TABLE t (m mood DEFAULT 'fi'\n'ne')", &[3, 2, 1]),
         ] {
             let found = renames.affecting(&Mentions::of(sql), PgTime(1)).unwrap();
             let found = Vec::from_iter(found.iter().map(|it| it.at.lsn.0));
@@ -367,6 +395,7 @@ mod tests {
         for sql in [
             "ALTER SCHEMA a RENAME TO b",
             "ALTER TYPE e RENAME VALUE $x$a$x$ TO 'b'",
+            &format!("ALTER TYPE {} RENAME TO b", "x".repeat(63)),
         ] {
             let found = committed(&[sql]).affecting(&Mentions::of("DROP TYPE c"), PgTime(1));
             assert_eq!(found.unwrap().len(), 1, "{sql}");

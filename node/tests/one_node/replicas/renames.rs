@@ -10,7 +10,8 @@ const SWAP: &str = "ALTER TYPE a RENAME TO old; ALTER TYPE b RENAME TO a";
 #[tokio::test(flavor = "multi_thread")]
 async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
     let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TYPE e0 AS ENUM ('a'); CREATE SCHEMA s; \
-         CREATE TABLE t (id int PRIMARY KEY, e e0); CREATE FUNCTION f(e0) RETURNS int RETURN 1; CREATE TYPE other AS ENUM ()";
+         CREATE TABLE t (id int PRIMARY KEY, e e0); CREATE FUNCTION f(e0) RETURNS int RETURN 1; CREATE TYPE other AS ENUM (); \
+         CREATE SEQUENCE q; CREATE TABLE pair (id int)";
     let pair = Pair::of(schema, "").await?;
     pair.follow("--whole-schema").await?;
     let source = &pair.harness.server;
@@ -37,7 +38,15 @@ async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
             "CREATE TABLE y (e e4 DEFAULT 'a')",
             "ALTER TYPE e4 RENAME VALUE 'a' TO 'it''s'; ALTER TYPE e4 ADD VALUE 'a'; ALTER TYPE e4 RENAME TO e5; CREATE TYPE e4 AS ENUM ()",
         ),
-        // The renamed object is gone, and the statement has nothing to do with it.
+        (
+            "CREATE TABLE numbered (id int DEFAULT nextval('q'), p pair)",
+            "ALTER TABLE q RENAME TO q2; CREATE SEQUENCE q; ALTER TABLE pair RENAME TO pair2; CREATE TABLE pair (id int)",
+        ),
+        // The renamed objects are gone, and the statements have nothing to do with them.
+        (
+            "CREATE TABLE columns (q int)",
+            "ALTER SEQUENCE IF EXISTS q RENAME TO q3; CREATE SEQUENCE q; DROP SEQUENCE q3",
+        ),
         (
             "CREATE TABLE z (e e5)",
             "ALTER TYPE e4 RENAME TO gone; CREATE TYPE e4 AS ENUM (); DROP TYPE gone",
