@@ -67,7 +67,8 @@ impl Parts {
         let mut words = significant_words(sql);
         let is = |word: &str, keyword| word.eq_ignore_ascii_case(keyword);
         // An undo must fail if the object is gone. Its reversal would otherwise rename a newer object.
-        let is_optional = |pair: &[String]| is(&pair[0], "IF") && is(&pair[1], "EXISTS");
+        let is_optional =
+            |pair: &[String]| matches!(pair, [a, b] if is(a, "IF") && is(b, "EXISTS"));
         if let Some(index) = words.windows(2).position(is_optional) {
             words.drain(index..index + 2);
         }
@@ -125,7 +126,8 @@ impl Mentions {
     pub fn of(sql: &str) -> Self {
         let has_escapes = sql.contains('\\') || sql.to_ascii_lowercase().contains("u&");
         let words = significant_words(sql);
-        let is_continued = |pair: &[String]| pair[0].ends_with('\'') && pair[1].starts_with('\'');
+        let is_continued =
+            |pair: &[String]| matches!(pair, [a, b] if a.ends_with('\'') && b.starts_with('\''));
         let is_plain = !has_escapes && !words.windows(2).any(is_continued);
         let words = is_plain.then(|| alphanumeric_runs(sql).collect());
         Self { words }
