@@ -39,7 +39,7 @@ const MISSING_GRANTS: &str = "SELECT 'GRANT USAGE ON SCHEMA pgcapture TO PUBLIC;
      WHERE nspname = 'pgcapture' AND pg_has_role(nspowner, 'USAGE') AND NOT has_schema_privilege('public', oid, 'USAGE') \
      UNION ALL SELECT format('GRANT SELECT ON %s TO %s;', oid::regclass, reader) FROM pg_class, \
      LATERAL (SELECT CASE WHEN relname IN ('sources', 'upgrade_identities', 'copies', 'copied_pieces', 'stale_tables', \
-      'hooks', 'source_catalog') THEN 'public' ELSE 'pg_database_owner' END::name) r (reader) \
+      'hooks', 'renames', 'source_catalog') THEN 'public' ELSE 'pg_database_owner' END::name) r (reader) \
      WHERE relnamespace = 'pgcapture'::regnamespace AND relkind IN ('r', 'S') AND relname !~ '^ddl_' \
      AND pg_has_role(relowner, 'USAGE') AND NOT has_table_privilege(reader, oid, 'SELECT')";
 
