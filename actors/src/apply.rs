@@ -29,6 +29,8 @@ mod savepoint;
 
 mod renames;
 
+mod bindings;
+
 mod replay;
 
 mod schema;

@@ -11,6 +11,7 @@
 //! - [`effects`] describes the effects of that DDL on the source.
 //! - [`fallback`] chooses what to try when replayed DDL fails.
 //! - [`renames`] remembers the renames that replayed DDL may need undone.
+//! - [`bindings`] finds names that mean a newer object on the replica.
 //! - [`role_clause`] decides which routines may be defined with a `SET role` clause.
 //! - [`stand_ins`] decides the rights of the roles that substitute for the source's roles.
 //! - [`stand_in_schedule`] decides when those rights are compared with the source's.
@@ -49,6 +50,7 @@ pub mod owner_notices;
 
 pub mod fallback;
 
+pub mod bindings;
 pub mod database_name;
 pub mod grants;
 pub mod owner_clauses;

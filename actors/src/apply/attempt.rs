@@ -392,6 +392,9 @@ impl Attempt<'_> {
     async fn end(&mut self, at: Checkpoint, commit_time: PgTime) -> Result<(), Abort> {
         self.schema.end(&mut self.writer, at).await?;
         self.writer.commit_renames(commit_time)?;
+        if self.schema.has_changed || self.writer.ddl_committed_at.is_none() {
+            self.writer.ddl_committed_at = Some(commit_time);
+        }
         if self.schema.has_changed_defaults {
             self.writer.defaults_changed_at = commit_time;
         }

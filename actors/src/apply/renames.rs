@@ -6,7 +6,7 @@ use pgcapture_engine::{
     apply::{
         conflict::ConflictKind,
         fallback::is_undefined,
-        renames::{Mentions, Rename, Step},
+        renames::{Mentions, Move, NameChange, Rename, Step},
     },
     checkpoint::Checkpoint,
     lsn::PgTime,
@@ -35,7 +35,45 @@ impl Undone {
     }
 }
 
+/// A move that is about to be replayed.
+pub(super) struct PendingMove {
+    statement: Move,
+    /// The schema of each object that has the moved object's name.
+    schemas: Vec<String>,
+}
+
 impl Writer<'_> {
+    /// Returns what [`Self::record_rename`] needs if the statement moves an object to another schema.
+    pub(super) async fn before_move(&mut self, sql: &str) -> Result<Option<PendingMove>, Abort> {
+        let Some(statement) = Move::parse(sql) else {
+            return Ok(None);
+        };
+        self.flush_and_wait().await?;
+        let schemas = self.session.schemas_with(&statement.object_name()).await?;
+        Ok(Some(PendingMove { statement, schemas }))
+    }
+
+    /// Remembers a replayed statement if it has renamed or moved an object.
+    pub(super) async fn record_rename(
+        &mut self,
+        at: Checkpoint,
+        attempt: &Attempt,
+        pending: Option<PendingMove>,
+    ) -> Result<(), Abort> {
+        let change = match pending {
+            Some(PendingMove { statement, schemas }) => {
+                let after = self.session.schemas_with(&statement.object_name()).await?;
+                statement.into_change(&schemas, &after)
+            }
+            None => NameChange::of_rename(&attempt.sql),
+        };
+        if let Some(change) = change {
+            self.renames
+                .record(at, change, &attempt.context, attempt.setup.as_ref());
+        }
+        Ok(())
+    }
+
     /// Returns the renames that may have committed after the statement ran, the latest first.
     pub(super) fn concurrent_renames(
         &self,

@@ -46,6 +46,9 @@ const LISTED_MAX: usize = 5;
 const RUN_MANUALLY: &str = "before you skip the statement, run it on the replica with the current names; \
      pgcapture.ddl_logs on the source has its text, role and search_path";
 
+const QUALIFY_NAMES: &str = "before you skip the statement, run it on the replica with the schemas and casts that select \
+     the source's objects; pgcapture.ddl_logs on the source has its text, role and search_path";
+
 fn listed(items: impl ExactSizeIterator<Item = String>) -> String {
     let more = items.len().saturating_sub(LISTED_MAX);
     let more = (more > 0).then(|| format!("{more} more"));
@@ -214,29 +217,67 @@ impl Writer<'_> {
         undone: &mut Undone,
     ) -> Result<Vec<RowsWritten>, Abort> {
         let Statement { at, tag, .. } = *statement;
-        let (mut attempt, mut circumstances) = self.prepare_attempt(statement).await?;
+        let (mut attempt, circumstances) = self.prepare_attempt(statement).await?;
         if let Some(reason) = self.undo_later_renames(statement, &attempt, undone).await? {
             let what = format!("{tag}: {reason}; {RUN_MANUALLY}");
             self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
                 .await?;
             return Ok(Vec::new());
         }
+        let pending_move = self.before_move(statement.sql).await?;
+        let tried = self.try_fallbacks(statement, &mut attempt, circumstances, undone);
+        let Some(replayed) = tried.await? else {
+            return Ok(Vec::new());
+        };
+        // The search path may have led to an object that only the replica has.
+        if self.concurrent_renames(statement).count() == 0 && self.lacks_objects(statement).await? {
+            self.log_omitted(statement, "it would alter another object");
+            self.undo().await?;
+            return Ok(Vec::new());
+        }
+        self.has_stale |= attempt.empties_stale;
+        self.record_rename(at, &attempt, pending_move).await?;
+        self.check(statement, replayed, undone).await
+    }
+
+    /// Changes `attempt` until it succeeds, and leaves its savepoint open. Returns `None` if the statement is omitted or skipped.
+    async fn try_fallbacks(
+        &mut self,
+        statement: &Statement<'_>,
+        attempt: &mut Attempt,
+        mut circumstances: FallbackContext<'_>,
+        undone: &mut Undone,
+    ) -> Result<Option<ReplayEffects>, Abort> {
+        let Statement { at, tag, .. } = *statement;
         let mut tried = Vec::new();
         let rename_count = self.concurrent_renames(statement).count();
+        let bindings = self.prepare_binding_check(statement).await?;
         // The objects must be missing both before and after each concurrent rename.
         let mut lacks_objects = true;
-        let replayed = loop {
-            let error = match self.try_ddl(&attempt).await? {
+        let what = loop {
+            let error = match self.try_ddl(attempt).await? {
                 Ok(replayed)
                     if replayed.dropped.iter().any(DroppedObject::is_ours)
                         && circumstances.retires_login(statement.sql, &tried) =>
                 {
                     self.undo().await?;
                     tried.push(Fallback::DropByName);
-                    attempt = drop_by_name(statement);
+                    *attempt = drop_by_name(statement);
                     continue;
                 }
-                Ok(replayed) => break replayed,
+                Ok(replayed) => {
+                    let Some(object) = self.wrong_binding(bindings.as_ref(), undone).await? else {
+                        return Ok(Some(replayed));
+                    };
+                    self.undo().await?;
+                    // Objects are compared by name, so a concurrent rename can explain the difference.
+                    if self.undo_rename(statement, undone).await? {
+                        continue;
+                    }
+                    break format!(
+                        "{tag} would use {object}, which it does not use on the source; {QUALIFY_NAMES}"
+                    );
+                }
                 Err(error) => error,
             };
             lacks_objects = lacks_objects && self.lacks_objects(statement).await?;
@@ -253,29 +294,19 @@ impl Writer<'_> {
                 let role = stand_in
                     .map(|it| format!(" as the stand-in role {it}"))
                     .unwrap_or_default();
-                let what = format!("{tag}{role}: {}", redacted(&error));
-                self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
-                    .await?;
-                return Ok(Vec::new());
+                break format!("{tag}{role}: {}", redacted(&error));
             };
             self.log_fallback(statement, &error, fallback);
             if fallback == Fallback::Skip {
-                return Ok(Vec::new());
+                return Ok(None);
             }
             tried.push(fallback);
-            self.prepare_fallback(statement, &error, &mut tried, &mut attempt)
+            self.prepare_fallback(statement, &error, &mut tried, attempt)
                 .await?;
         };
-        // The search path may have led to an object that only the replica has.
-        if rename_count == 0 && self.lacks_objects(statement).await? {
-            self.log_omitted(statement, "it would alter another object");
-            self.undo().await?;
-            return Ok(Vec::new());
-        }
-        self.has_stale |= attempt.empties_stale;
-        self.renames
-            .record(at, &attempt.sql, &attempt.context, attempt.setup.as_ref());
-        self.check(statement, replayed, undone).await
+        self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
+            .await?;
+        Ok(None)
     }
 
     /// Applies the last fallback in `tried` to `attempt`. A fallback that may be used again is removed from `tried`.

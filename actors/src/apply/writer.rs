@@ -90,6 +90,8 @@ pub(super) struct Writer<'a> {
     pub(super) source_version: Option<(u16, u32)>,
     /// Default privileges have not changed on the source after this commit time.
     pub(super) defaults_changed_at: PgTime,
+    /// No DDL has committed on the source after this time. `None` before the first transaction after an initial copy.
+    pub(super) ddl_committed_at: Option<PgTime>,
     pub(super) renames: Renames,
     /// Number of the first prepared statement that the session still holds.
     first_statement: u32,
@@ -113,6 +115,7 @@ impl<'a> Writer<'a> {
             session,
             planner: Planner::default(),
             defaults_changed_at: position.commit_time,
+            ddl_committed_at: Some(position.commit_time).filter(|it| *it != PgTime(0)),
             renames: Renames::default(),
             position,
             is_row_by_row: false,

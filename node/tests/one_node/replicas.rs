@@ -2,6 +2,7 @@
 //! to the node.
 
 mod bad_input;
+mod bindings;
 mod dependents;
 mod event_triggers;
 mod forgery;

@@ -49,8 +49,11 @@ pub struct Effects {
     pub objects: Vec<Object>,
     /// The unqualified names in the statement that exist in several schemas of the search path, as a JSON array.
     pub shadowing: Option<String>,
-    /// The objects that the statement's definitions depend on, as rows of `pg_identify_object_as_address`.
+    /// The objects that the statement's definitions depend on, as rows of `pg_identify_object_as_address`. A replica may lack
+    /// those that are marked `is_optional`.
     pub uses: Option<serde_json::Value>,
+    /// Whether `uses` includes the optional objects.
+    pub lists_all_uses: bool,
     /// Whether the statement created a table that no source's table patterns select.
     pub is_unselected: bool,
     /// Statements to run first, for example to free a constraint name that only the replica uses.

@@ -3,6 +3,9 @@
 //! PostgreSQL does not lock an object against a rename when a statement only names it, such as a type, an enum label, a routine
 //! or a table's row type. If the rename commits first, that statement reaches a replica with a name that no longer
 //! exists, or that belongs to another object. The applier then undoes the latest renames for the duration of the statement.
+//! A move to another schema counts as a rename.
+
+mod name_change;
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -11,8 +14,10 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
+use self::name_change::significant_words;
+pub use self::name_change::{Move, NameChange, Step};
 use super::{
-    ddl::{Context, Kind, Tokens, words},
+    ddl::{Context, identifier},
     fallback::is_undefined,
     stand_ins::Setup,
 };
@@ -24,95 +29,8 @@ pub const RENAMES_MAX: usize = 1000;
 /// The SQLSTATEs for a name that a type or label, a routine, a schema or a sequence already has.
 const DUPLICATE_NAME: [&str; 4] = ["42710", "42723", "42P06", "42P07"];
 
-/// The first words of the object types that can be renamed while another transaction names them.
-const OBJECTS: [&str; 13] = [
-    "AGGREGATE",
-    "COLLATION",
-    "DOMAIN",
-    "FOREIGN",
-    "FUNCTION",
-    "MATERIALIZED",
-    "PROCEDURE",
-    "ROUTINE",
-    "SCHEMA",
-    "SEQUENCE",
-    "TABLE",
-    "TYPE",
-    "VIEW",
-];
-
 /// PostgreSQL truncates a name to 63 bytes without splitting a character, so a name of this length can have longer spellings.
 const TRUNCATED_BYTES_MIN: usize = 60;
-
-/// A temporary change of a name.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Step {
-    pub sql: String,
-    pub reverse_sql: String,
-}
-
-/// The text of a rename, split at the two names.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct Parts {
-    before: String,
-    old: String,
-    between: String,
-    new: String,
-    is_label: bool,
-}
-
-impl Parts {
-    /// Parses `ALTER … old [(arguments)] RENAME TO new` and `ALTER TYPE … RENAME VALUE old TO new`.
-    fn parse(sql: &str) -> Option<Self> {
-        let mut words = significant_words(sql);
-        let is = |word: &str, keyword| word.eq_ignore_ascii_case(keyword);
-        // An undo must fail if the object is gone. Its reversal would otherwise rename a newer object.
-        let is_optional =
-            |pair: &[String]| matches!(pair, [a, b] if is(a, "IF") && is(b, "EXISTS"));
-        if let Some(index) = words.windows(2).position(is_optional) {
-            words.drain(index..index + 2);
-        }
-        words.retain(|it| it != "*");
-        let [alter, object, middle @ .., to, _] = words.as_slice() else {
-            return None;
-        };
-        if !is(alter, "ALTER") || !is(to, "TO") || !OBJECTS.iter().any(|it| is(object, it)) {
-            return None;
-        }
-        let (name_length, is_label) = match middle {
-            [.., rename, value, _] if is(rename, "RENAME") && is(value, "VALUE") => {
-                (middle.len(), true)
-            }
-            // The guard excludes a column or a constraint that is named `rename`.
-            [name @ .., rename]
-                if is(rename, "RENAME") && !name.iter().any(|it| is(it, "RENAME")) =>
-            {
-                (name.iter().take_while(|it| *it != "(").count(), false)
-            }
-            _ => return None,
-        };
-        let (before, [old, between @ .., new]) =
-            words.split_at_checked(name_length.checked_sub(1)? + 2)?
-        else {
-            return None;
-        };
-        Some(Self {
-            before: before.join(" "),
-            old: old.clone(),
-            between: between.join(" "),
-            new: new.clone(),
-            is_label,
-        })
-    }
-
-    fn step(&self, from: &str, to: &str) -> Step {
-        let sql = |from, to| format!("{} {from} {} {to}", self.before, self.between);
-        Step {
-            sql: sql(from, to),
-            reverse_sql: sql(to, from),
-        }
-    }
-}
 
 /// The words of a statement, to decide whether it can refer to a name. In doubt, it can.
 #[derive(Debug)]
@@ -134,7 +52,7 @@ impl Mentions {
     }
 
     /// `name` is written as in SQL.
-    fn includes(&self, name: &str) -> bool {
+    pub(super) fn includes(&self, name: &str) -> bool {
         // The prefix of a literal such as E'…' and a dollar quote's tag are not part of the name.
         let is_plain = !name.contains('$') && name.find(['\'', '"']).is_none_or(|it| it == 0);
         let words = self
@@ -157,7 +75,7 @@ pub struct Rename {
     pub at: Checkpoint,
     /// `None` while its transaction is being replayed.
     committed_at: Option<PgTime>,
-    parts: Parts,
+    change: NameChange,
     /// The session state in which its [`Step`]s run, so that they have no more privileges than the original rename.
     pub context: Context,
     /// The rights of the stand-in that ran the rename, if one did.
@@ -167,45 +85,51 @@ pub struct Rename {
 impl Rename {
     #[must_use]
     pub fn is_of_schema(&self) -> bool {
-        words(&self.parts.before, 2) == ["ALTER", "SCHEMA"]
+        self.change.is_of_schema()
+    }
+
+    /// Returns whether an object with this schema and name may have taken the renamed object's place.
+    pub(super) fn frees(&self, schema: &str, name: &str) -> bool {
+        let (old, _) = self.change.names();
+        identifier(old) == if self.is_of_schema() { schema } else { name }
     }
 
     /// Returns the step that gives the object its old name back.
     #[must_use]
     pub fn undo(&self) -> Step {
-        self.parts.step(&self.parts.new, &self.parts.old)
+        self.change.undo()
     }
 
     /// Returns the step after which a failed [`undo`](Self::undo) can succeed: a newer object that has the old name is moved aside.
     #[must_use]
     pub fn remedy(&self, sqlstate: &str) -> Option<Step> {
-        let name = format!("pgcapture_aside_{}_{}", self.at.lsn.0, self.at.seq);
-        let quote = if self.parts.is_label { "'" } else { "" };
-        let aside = format!("{quote}{name}{quote}");
+        let aside = format!("pgcapture_aside_{}_{}", self.at.lsn.0, self.at.seq);
         DUPLICATE_NAME
             .contains(&sqlstate)
-            .then(|| self.parts.step(&self.parts.old, &aside))
+            .then(|| self.change.make_room(&aside))
     }
 
     /// Returns whether a statement could use the wrong object after the undo has failed with `sqlstate`. A statement does not
     /// depend on an object that has been dropped since.
     #[must_use]
     pub fn blocks(&self, statement: &Mentions, sqlstate: &str) -> bool {
-        !is_undefined(sqlstate) && statement.includes(&self.parts.old)
+        let (old, _) = self.change.names();
+        !is_undefined(sqlstate) && statement.includes(old)
     }
 
-    /// A schema can be on the statement's search path.
+    /// A schema can be on the statement's search path, and a table takes its sequences and indexes along.
     fn affects(&self, statement: &Mentions) -> bool {
+        let (old, new) = self.change.names();
         self.is_of_schema()
-            || statement.includes(&self.parts.old)
-            || statement.includes(&self.parts.new)
+            || self.change.moves_table()
+            || statement.includes(old)
+            || statement.includes(new)
     }
 }
 
 impl fmt::Display for Rename {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let step = self.parts.step(&self.parts.old, &self.parts.new);
-        formatter.write_str(&step.sql)
+        formatter.write_str(&self.undo().reverse_sql)
     }
 }
 
@@ -225,18 +149,21 @@ impl From<Vec<Rename>> for Renames {
 }
 
 impl Renames {
-    /// Remembers a replayed statement if it is a rename.
-    pub fn record(&mut self, at: Checkpoint, sql: &str, context: &Context, setup: Option<&Setup>) {
-        let Some(parts) = Parts::parse(sql) else {
-            return;
-        };
+    /// Remembers a replayed rename.
+    pub fn record(
+        &mut self,
+        at: Checkpoint,
+        change: NameChange,
+        context: &Context,
+        setup: Option<&Setup>,
+    ) {
         if self.0.len() >= RENAMES_MAX {
             self.0.pop_front();
         }
         self.0.push_back(Rename {
             at,
             committed_at: None,
-            parts,
+            change,
             context: context.clone(),
             setup: setup.cloned(),
         });
@@ -286,61 +213,10 @@ impl Renames {
     }
 }
 
-/// Returns the tokens without spaces, comments and semicolons. A quoted token stays whole even if it has a doubled quote.
-fn significant_words(sql: &str) -> Vec<String> {
-    let (mut words, mut previous) = (Vec::<String>::new(), Kind::Space);
-    for token in Tokens(sql) {
-        let is_quoted = token.kind == Kind::Quoted && previous == Kind::Quoted;
-        match words.last_mut().filter(|_| is_quoted) {
-            Some(word) => word.push_str(token.text),
-            None if token.kind == Kind::Space || token.text == ";" => {}
-            None => words.push(token.text.to_owned()),
-        }
-        previous = token.kind;
-    }
-    words
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::lsn::Lsn;
-
-    #[test]
-    fn undoing_swaps_the_old_and_the_new_name() {
-        for (sql, undo) in [
-            (
-                "alter type s.a rename to b;",
-                Some("alter type s . b rename to a"),
-            ),
-            (
-                r#"ALTER FUNCTION "A b"(int) /* c */ RENAME TO g"#,
-                Some(r#"ALTER FUNCTION g ( int ) RENAME TO "A b""#),
-            ),
-            (
-                "ALTER SEQUENCE IF EXISTS a RENAME TO b",
-                Some("ALTER SEQUENCE b RENAME TO a"),
-            ),
-            (
-                "ALTER TYPE a RENAME VALUE 'it''s' TO'y'",
-                Some("ALTER TYPE a RENAME VALUE 'y' TO 'it''s'"),
-            ),
-            (
-                r#"ALTER SCHEMA "a""b" RENAME TO c"#,
-                Some(r#"ALTER SCHEMA c RENAME TO "a""b""#),
-            ),
-            ("ALTER TYPE a RENAME ATTRIBUTE x TO y", None),
-            (
-                "ALTER TABLE ONLY a RENAME TO b",
-                Some("ALTER TABLE ONLY b RENAME TO a"),
-            ),
-            ("ALTER TABLE a RENAME COLUMN rename TO b", None),
-            ("ALTER INDEX a RENAME TO b", None),
-        ] {
-            let step = Parts::parse(sql).map(|it| it.step(&it.new, &it.old).sql);
-            assert_eq!(step.as_deref(), undo, "{sql}");
-        }
-    }
 
     #[test]
     fn only_renames_that_committed_during_a_transaction_are_undone() {
@@ -349,7 +225,7 @@ mod tests {
             let sql = format!("ALTER TYPE t{lsn} RENAME TO u");
             renames.record(
                 Checkpoint::new(Lsn(lsn), 1),
-                &sql,
+                NameChange::of_rename(&sql).unwrap(),
                 &Context::default(),
                 None,
             );
@@ -369,7 +245,12 @@ mod tests {
     fn committed(statements: &[&str]) -> Renames {
         let mut renames = Renames::default();
         for (lsn, sql) in (1..).zip(statements) {
-            renames.record(Checkpoint::new(Lsn(lsn), 1), sql, &Context::default(), None);
+            renames.record(
+                Checkpoint::new(Lsn(lsn), 1),
+                NameChange::of_rename(sql).unwrap(),
+                &Context::default(),
+                None,
+            );
             renames.end_transaction(PgTime(lsn.cast_signed()));
         }
         renames
@@ -424,7 +305,7 @@ mod tests {
     #[test]
     fn a_stored_rename_is_readable() {
         let json = r#"{"at":{"lsn":7,"seq":1},"committed_at":5,
-            "parts":{"before":"ALTER TYPE","old":"a","between":"RENAME TO","new":"b","is_label":false},
+            "change":{"before":"ALTER TYPE","old":"a","between":"RENAME TO","new":"b","is_label":false},
             "context":{"search_path":"public","role":"app","settings":null},
             "setup":{"roles":["app"],"memberships":[],"models":[],"used_schemas":[],"new_schemas":{},
                 "privileges":[{"role":"app","kind":"SCHEMA","name":"s","identity":"s","privilege":"CREATE"}]}}"#;

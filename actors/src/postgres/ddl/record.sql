@@ -612,7 +612,7 @@ BEGIN
     END IF;
     IF TG_EVENT = 'ddl_command_end' AND total > 0 AND TG_TAG NOT IN ('GRANT', 'REVOKE', 'COMMENT') THEN
         effects := pgcapture.touched_objects(TG_TAG, found.statement) || jsonb_build_object(
-            'uses', pgcapture.used_objects(),
+            'uses', pgcapture.used_objects(), 'lists_all_uses', true,
             'is_unselected', CASE TG_TAG WHEN 'CREATE TABLE' THEN pgcapture.are_unselected() END);
         IF TG_TAG IN ('CREATE TABLE', 'CREATE SCHEMA', 'ALTER TABLE', 'ALTER FOREIGN TABLE', 'ALTER TYPE') THEN
             effects := effects || pgcapture.table_schemas();

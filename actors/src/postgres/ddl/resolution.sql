@@ -48,31 +48,37 @@ BEGIN
 END
 $function$;
 
--- In ddl_command_end: lists the addresses of the objects that the statement's new definitions depend on. It leaves out
--- foreign keys, which a replica may lack, and objects whose names may differ there: members of extensions, and relations
--- that this transaction has written.
+-- In ddl_command_end: lists the addresses of the objects that the statement's new definitions depend on. It marks as optional
+-- the tables of foreign keys, which a replica may lack, and objects whose names may differ there: members of extensions, and
+-- relations that this transaction has written.
 CREATE OR REPLACE FUNCTION pgcapture.used_objects()
 RETURNS jsonb LANGUAGE plpgsql AS $function$
 BEGIN
     RETURN (
         WITH definitions AS (
-            SELECT part.* FROM pg_event_trigger_ddl_commands() made, LATERAL (
+            -- With CONCURRENTLY, an earlier transaction has written an index's dependencies.
+            SELECT part.*, made.command_tag = 'CREATE INDEX' AS is_new FROM pg_event_trigger_ddl_commands() made, LATERAL (
                 SELECT made.classid, made.objid
                 UNION ALL SELECT classid, objid FROM pg_depend WHERE refclassid = made.classid AND refobjid = made.objid
                 AND (deptype = 'i' OR deptype = 'a' AND classid = ANY ('{pg_attrdef, pg_constraint}'::regclass[]))
             ) part
         ), used AS MATERIALIZED (
-            SELECT DISTINCT d.* FROM definitions part, LATERAL (
-                SELECT refclassid AS class, refobjid AS id FROM pg_depend
+            SELECT class, id, bool_and(is_optional) AS is_optional FROM definitions part, LATERAL (
+                SELECT refclassid AS class, refobjid AS id, CASE WHEN refclassid = 'pg_class'::regclass
+                    THEN classid = 'pg_constraint'::regclass
+                        OR (SELECT pgcapture.is_recent(c.xmin) FROM pg_class c WHERE c.oid = refobjid) IS NOT false
+                    ELSE false END AS is_optional
+                FROM pg_depend
                 WHERE classid = part.classid AND objid = part.objid AND deptype IN ('n', 'a') AND refobjid >= 16384
-                AND pgcapture.is_recent(xmin) AND CASE refclassid
-                    WHEN 'pg_class'::regclass THEN deptype = 'n' AND classid <> 'pg_constraint'::regclass
-                        AND (SELECT NOT pgcapture.is_recent(c.xmin) FROM pg_class c WHERE c.oid = refobjid)
+                AND (is_new OR pgcapture.is_recent(xmin)) AND CASE refclassid
+                    WHEN 'pg_class'::regclass THEN deptype = 'n'
                     ELSE refclassid = ANY ('{pg_proc, pg_type, pg_operator, pg_opclass, pg_collation, pg_ts_config}'::regclass[])
                 END OFFSET 0) d
+            GROUP BY class, id
         )
-        SELECT jsonb_agg(address) FROM used, pg_identify_object_as_address(class, id, 0) address
-        WHERE object_names IS NOT NULL
-        AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = class AND objid = id AND deptype = 'e' OFFSET 0));
+        SELECT coalesce(jsonb_agg(to_jsonb(address) || jsonb_build_object('is_optional', nullif(is_optional
+            OR EXISTS (SELECT FROM pg_depend WHERE classid = class AND objid = id AND deptype = 'e' OFFSET 0), false))), '[]')
+        FROM used, pg_identify_object_as_address(class, id, 0) address
+        WHERE object_names IS NOT NULL);
 END
 $function$;

@@ -11,7 +11,7 @@ const SWAP: &str = "ALTER TYPE a RENAME TO old; ALTER TYPE b RENAME TO a";
 async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
     let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TYPE e0 AS ENUM ('a'); CREATE SCHEMA s; \
          CREATE TABLE t (id int PRIMARY KEY, e e0); CREATE FUNCTION f(e0) RETURNS int RETURN 1; CREATE TYPE other AS ENUM (); \
-         CREATE SEQUENCE q; CREATE TABLE pair (id int)";
+         CREATE SEQUENCE q; CREATE TABLE pair (id int); CREATE TEXT SEARCH CONFIGURATION words (COPY = simple)";
     let pair = Pair::of(schema, "").await?;
     pair.follow("--whole-schema").await?;
     let source = &pair.harness.server;
@@ -42,6 +42,11 @@ async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
             "CREATE TABLE numbered (id int DEFAULT nextval('q'), p pair)",
             "ALTER TABLE q RENAME TO q2; CREATE SEQUENCE q; ALTER TABLE pair RENAME TO pair2; CREATE TABLE pair (id int)",
         ),
+        (
+            "CREATE VIEW named AS SELECT 't_pkey'::regclass AS i, 'words'::regconfig AS c",
+            "ALTER INDEX t_pkey RENAME TO t_key; CREATE INDEX t_pkey ON t (e); \
+             ALTER TEXT SEARCH CONFIGURATION words RENAME TO terms; CREATE TEXT SEARCH CONFIGURATION words (COPY = simple)",
+        ),
         // The renamed objects are gone, and the statements have nothing to do with them.
         (
             "CREATE TABLE columns (q int)",
@@ -58,6 +63,63 @@ async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
     }
     pair.until_applied().await?;
     assert_eq!(pair.schema_differences().await?, [""; 0]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ddl_is_replayed_after_a_move_that_has_overtaken_it() -> Result<()> {
+    let objects = "CREATE TYPE a AS ENUM ('a'); CREATE FUNCTION f(int) RETURNS int RETURN 1";
+    let moves = format!(
+        "ALTER TYPE a SET SCHEMA archive; ALTER FUNCTION public.f(int) SET SCHEMA archive; {objects}; \
+         ALTER TABLE numbered SET SCHEMA archive"
+    );
+    for options in ["--whole-schema", ""] {
+        let schema = format!(
+            "CREATE TABLE done (id int PRIMARY KEY); CREATE SCHEMA archive; {objects}; \
+             CREATE TABLE numbered (id int PRIMARY KEY DEFAULT f(1), a a); CREATE SEQUENCE q OWNED BY numbered.id"
+        );
+        let pair = Pair::of(&schema, "").await?;
+        pair.follow(options).await?;
+        let source = &pair.harness.server;
+        let slow = source.session("postgres").await?;
+        slow.sql("BEGIN; CREATE TABLE t (id int PRIMARY KEY DEFAULT f(1) + nextval('q'), v a)")
+            .await?;
+        source.sql(&moves).await?;
+        slow.sql("COMMIT").await?;
+        pair.until_applied().await?;
+        let columns = "SELECT string_agg(coalesce(column_default, udt_schema), ', ' ORDER BY ordinal_position) \
+             FROM information_schema.columns WHERE table_name = 't'";
+        assert_eq!(
+            pair.replica.value(columns).await?,
+            "(archive.f(1) + nextval('archive.q'::regclass)), archive",
+            "{options}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rename_that_commits_while_the_statement_waits_is_undone() -> Result<()> {
+    let pair = Pair::of(TYPES, "").await?;
+    pair.follow("--whole-schema").await?;
+    let source = &pair.harness.server;
+    let (slow, swapping) = (
+        source.session("postgres").await?,
+        source.session("postgres").await?,
+    );
+    swapping.sql("BEGIN; LOCK done").await?;
+    // The column gets its type before the foreign key waits for the lock.
+    let create = slow.sql("CREATE TABLE t (v a, id int REFERENCES done)");
+    let swap = async {
+        let waiting =
+            "SELECT count(*) FROM pg_locks WHERE NOT granted AND mode = 'ShareRowExclusiveLock'";
+        source.until(waiting, "1").await?;
+        swapping.sql(&format!("{SWAP}; COMMIT")).await
+    };
+    tokio::try_join!(create, swap)?;
+    pair.until_applied().await?;
+    let column = "SELECT udt_name FROM information_schema.columns WHERE column_name = 'v'";
+    assert_eq!(pair.replica.value(column).await?, "old");
     Ok(())
 }
 

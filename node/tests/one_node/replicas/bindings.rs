@@ -1,0 +1,81 @@
+//! A replica does not bind a statement's names to objects that a concurrent transaction has created since the statement ran.
+
+use pgcapture_harness::Result;
+
+use super::pair::Pair;
+
+const SCHEMA: &str = "CREATE TABLE done (id int PRIMARY KEY); CREATE SCHEMA app; CREATE TYPE e AS ENUM (); \
+     CREATE TABLE parent (id int PRIMARY KEY); CREATE FUNCTION f(numeric) RETURNS int IMMUTABLE RETURN 1";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_halts_instead_of_using_a_newer_object_on_each_major() -> Result<()> {
+    let pair = Pair::of(SCHEMA, "").await?;
+    pair.follow("--whole-schema").await?;
+    let source = &pair.harness.server;
+    let slow = source.session("postgres").await?;
+    slow.sql("SET search_path = app, public").await?;
+    for (statement, newer, object, manual) in [
+        (
+            "CREATE OR REPLACE VIEW public.a AS SELECT f(1)",
+            "CREATE FUNCTION f(int) RETURNS int RETURN 2",
+            "function public.f(integer)",
+            "CREATE VIEW a AS SELECT f(1::numeric)",
+        ),
+        (
+            "CREATE VIEW public.b AS SELECT lower('A'::varchar)",
+            "CREATE FUNCTION lower(varchar) RETURNS text RETURN 'other'",
+            "function public.lower(character varying)",
+            "CREATE VIEW b AS SELECT lower('A'::varchar::text)",
+        ),
+        (
+            "CREATE DOMAIN public.c e",
+            "CREATE TYPE app.e AS ENUM ()",
+            "type app.e",
+            "CREATE DOMAIN c public.e",
+        ),
+        (
+            "ALTER TABLE done ADD other int REFERENCES parent",
+            "CREATE TABLE app.parent (id int PRIMARY KEY)",
+            "table app.parent",
+            "ALTER TABLE done ADD other int REFERENCES public.parent",
+        ),
+    ] {
+        slow.sql(&format!("BEGIN; {statement}")).await?;
+        source.sql(newer).await?;
+        slow.sql("COMMIT").await?;
+        pair.until("halted", &format!("would use {object}")).await?;
+        pair.replica.sql(manual).await?;
+        pair.harness.node.run("replica skip r1").await?;
+        pair.until_applied().await?;
+    }
+    assert_eq!(pair.schema_differences().await?, [""; 0]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_ambiguous_name_that_means_the_same_object_is_replayed_on_each_major() -> Result<()> {
+    let tables = "CREATE TABLE t (id int PRIMARY KEY, n numeric) PARTITION BY LIST (id); \
+         CREATE TABLE t_1 PARTITION OF t FOR VALUES IN (1); CREATE INDEX ON t (public.f(n)); \
+         CREATE TABLE u (id int PRIMARY KEY); CREATE TABLE child (id int PRIMARY KEY REFERENCES u)";
+    let schema = format!(
+        "{SCHEMA}; CREATE FUNCTION f(e) RETURNS int IMMUTABLE RETURN 2; {tables}; SET search_path = app; {tables}; RESET search_path"
+    );
+    let pair = Pair::of(&schema, "").await?;
+    pair.follow("--whole-schema").await?;
+    let source = &pair.harness.server;
+    source
+        .sql("CREATE INDEX CONCURRENTLY ON u (f(id::numeric))")
+        .await?;
+    let slow = source.session("postgres").await?;
+    slow.sql(
+        "BEGIN; CREATE VIEW v AS SELECT f(1), f(NULL::e) AS g FROM t; CREATE TABLE f (f int REFERENCES t CHECK (f > 1)); \
+         ALTER TABLE t ADD CHECK (id >= 1); CREATE TABLE t_2 PARTITION OF t FOR VALUES IN (2); \
+         ALTER TABLE u ALTER id TYPE bigint",
+    )
+    .await?;
+    source.sql("ALTER TYPE e RENAME TO renamed").await?;
+    slow.sql("COMMIT").await?;
+    pair.until_applied().await?;
+    assert_eq!(pair.schema_differences().await?, [""; 0]);
+    Ok(())
+}
