@@ -3,7 +3,7 @@
 //! [`pgcapture_engine::apply::bindings`] explains how that can happen.
 
 use pgcapture_engine::apply::{
-    bindings::{first_wrong, uses_to_compare},
+    bindings::{first_wrong, is_overtaken, uses_to_compare},
     effects::Effects,
 };
 
@@ -22,19 +22,39 @@ pub(super) struct BindingCheck<'s> {
 }
 
 impl Writer<'_> {
+    /// Returns the statement's effects if another transaction's DDL may have changed the meaning of its names.
+    pub(super) fn if_overtaken<'s>(&self, statement: &Statement<'s>) -> Option<&'s Effects> {
+        // Without an initial copy the objects were created manually and may differ on purpose.
+        let effects = statement
+            .effects
+            .filter(|_| self.options.upstream.is_some());
+        effects.filter(|it| is_overtaken(it, self.ddl_committed_at))
+    }
+
+    /// Describes an object that the statement would alter or read in place of one that is later on the search path.
+    pub(super) async fn shadowing_object(
+        &mut self,
+        statement: &Statement<'_>,
+    ) -> Result<Option<String>, Abort> {
+        let Some(names) = self
+            .if_overtaken(statement)
+            .and_then(|it| it.shadowing.as_ref())
+        else {
+            return Ok(None);
+        };
+        self.flush_and_wait().await?;
+        Ok(self.session.earlier_object(names).await?)
+    }
+
     /// Call this before the statement runs. Returns `None` if it needs no check.
     pub(super) async fn prepare_binding_check<'s>(
         &mut self,
         statement: &'s Statement<'s>,
     ) -> Result<Option<BindingCheck<'s>>, Abort> {
-        // Without an initial copy the objects were created manually and may differ on purpose.
-        let Some(effects) = statement
-            .effects
-            .filter(|_| self.options.upstream.is_some())
-        else {
+        let Some(effects) = self.if_overtaken(statement) else {
             return Ok(None);
         };
-        let Some(uses) = uses_to_compare(statement.tag, effects, self.ddl_committed_at) else {
+        let Some(uses) = uses_to_compare(statement.tag, effects) else {
             return Ok(None);
         };
         self.flush_and_wait().await?;
@@ -59,11 +79,10 @@ impl Writer<'_> {
             .session
             .unexpected_bindings(&check.earlier_writers, check.uses)
             .await?;
-        let renames = Vec::from_iter(
-            self.concurrent_renames(check.statement)
-                .skip(undone.count()),
-        );
-        let wrong = first_wrong(&found, check.statement.sql, check.effects, &renames);
+        let renames = || self.concurrent_renames(check.statement);
+        let others = Vec::from_iter(renames().skip(undone.count()));
+        let undone = Vec::from_iter(renames().take(undone.count()));
+        let wrong = first_wrong(&found, check.statement.sql, check.effects, &undone, &others);
         Ok(wrong.map(|it| it.description.clone()))
     }
 }

@@ -74,6 +74,14 @@ impl Writer<'_> {
         Ok(())
     }
 
+    /// Remembers an omitted statement if it is a rename.
+    pub(super) fn record_omitted_rename(&mut self, at: Checkpoint, attempt: &Attempt) {
+        if let Some(change) = NameChange::of_omitted_rename(&attempt.sql) {
+            self.renames
+                .record(at, change, &attempt.context, attempt.setup.as_ref());
+        }
+    }
+
     /// Returns the renames that may have committed after the statement ran, the latest first.
     pub(super) fn concurrent_renames(
         &self,
@@ -112,6 +120,7 @@ impl Writer<'_> {
             undone.count += 1;
             if let Err(error) = self.try_undo(&rename, undone).await?
                 && rename.blocks(&mentions, &error.sqlstate)
+                && statement.effects.is_none_or(|it| rename.may_be_used_by(it))
             {
                 return Ok(Some(format!(
                     "cannot undo `{rename}`, which committed after the statement ran: {}",

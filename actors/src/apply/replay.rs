@@ -46,8 +46,13 @@ const LISTED_MAX: usize = 5;
 const RUN_MANUALLY: &str = "before you skip the statement, run it on the replica with the current names; \
      pgcapture.ddl_logs on the source has its text, role and search_path";
 
-const QUALIFY_NAMES: &str = "before you skip the statement, run it on the replica with the schemas and casts that select \
-     the source's objects; pgcapture.ddl_logs on the source has its text, role and search_path";
+fn would_use(tag: &str, object: &str) -> String {
+    format!(
+        "{tag} would use {object}, which it does not use on the source; before you skip the statement, run it on the replica \
+         with the schemas and casts that select the source's objects; pgcapture.ddl_logs on the source has its text, role \
+         and search_path"
+    )
+}
 
 fn listed(items: impl ExactSizeIterator<Item = String>) -> String {
     let more = items.len().saturating_sub(LISTED_MAX);
@@ -141,14 +146,19 @@ impl Writer<'_> {
             self.refresh_stand_ins().await?;
         }
         // Create no schemas during a concurrent schema rename: one that seems missing may exist under a new name.
-        let may_lack_schemas = !self.options.has_owners
-            && !self.concurrent_renames(statement).any(Rename::is_of_schema);
+        let has_renamed_schema = self.concurrent_renames(statement).any(Rename::is_of_schema);
+        let may_lack_schemas = !self.options.has_owners && !has_renamed_schema;
         let effects = statement.effects.filter(|_| may_lack_schemas);
         let schemas = effects.map(|it| target_schemas(tag, statement.sql, it));
         let mut attempt = first_attempt(statement, &circumstances, &schemas.unwrap_or_default());
         if let Some(effects) = statement.effects.filter(|_| !self.options.has_owners) {
             attempt.shadowing.clone_from(&effects.shadowing);
             attempt.uses.clone_from(&effects.uses);
+        }
+        // A schema that has been created or granted since the statement ran must not join its search path.
+        let effects = self.if_overtaken(statement).filter(|_| !has_renamed_schema);
+        if let Some(path) = effects.and_then(|it| it.effective_path.as_ref()) {
+            attempt.context.search_path.clone_from(path);
         }
         let overlaps_change = |began| began <= self.defaults_changed_at.0;
         let effects = statement
@@ -218,8 +228,14 @@ impl Writer<'_> {
     ) -> Result<Vec<RowsWritten>, Abort> {
         let Statement { at, tag, .. } = *statement;
         let (mut attempt, circumstances) = self.prepare_attempt(statement).await?;
-        if let Some(reason) = self.undo_later_renames(statement, &attempt, undone).await? {
-            let what = format!("{tag}: {reason}; {RUN_MANUALLY}");
+        let conflict = match self.undo_later_renames(statement, &attempt, undone).await? {
+            Some(reason) => Some(format!("{tag}: {reason}; {RUN_MANUALLY}")),
+            None => self
+                .shadowing_object(statement)
+                .await?
+                .map(|it| would_use(tag, &it)),
+        };
+        if let Some(what) = conflict {
             self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
                 .await?;
             return Ok(Vec::new());
@@ -274,9 +290,7 @@ impl Writer<'_> {
                     if self.undo_rename(statement, undone).await? {
                         continue;
                     }
-                    break format!(
-                        "{tag} would use {object}, which it does not use on the source; {QUALIFY_NAMES}"
-                    );
+                    break would_use(tag, &object);
                 }
                 Err(error) => error,
             };
@@ -298,6 +312,7 @@ impl Writer<'_> {
             };
             self.log_fallback(statement, &error, fallback);
             if fallback == Fallback::Skip {
+                self.record_omitted_rename(at, attempt);
                 return Ok(None);
             }
             tried.push(fallback);

@@ -21,35 +21,34 @@ pub struct Binding {
     pub is_ambiguous: bool,
 }
 
-/// Returns the objects that a statement uses on the source, if the replica must compare them with its own.
+/// Returns whether other DDL may have committed during a statement's transaction.
 ///
 /// No other transaction's DDL has committed after `ddl_committed_at`, which is `None` if that time is unknown.
 #[must_use]
-pub fn uses_to_compare<'a>(
-    tag: &str,
-    effects: &'a Effects,
-    ddl_committed_at: Option<PgTime>,
-) -> Option<&'a serde_json::Value> {
-    let began = PgTime(effects.began?);
-    let is_overtaken = ddl_committed_at.is_none_or(|it| began <= it);
+pub fn is_overtaken(effects: &Effects, ddl_committed_at: Option<PgTime>) -> bool {
+    let overlaps = |began| ddl_committed_at.is_none_or(|it| PgTime(began) <= it);
+    effects.began.is_some_and(overlaps)
+}
+
+/// Returns the objects that a statement uses on the source, if the replica can compare them with its own.
+#[must_use]
+pub fn uses_to_compare<'a>(tag: &str, effects: &'a Effects) -> Option<&'a serde_json::Value> {
     // An extension's script differs between versions.
     let is_comparable = effects.lists_all_uses && !tag.ends_with(" EXTENSION");
-    effects
-        .uses
-        .as_ref()
-        .filter(|_| is_overtaken && is_comparable)
+    effects.uses.as_ref().filter(|_| is_comparable)
 }
 
 /// Returns the first of `found` that a name in the statement may have selected. The others belong to definitions that PostgreSQL
 /// has copied or rebuilt, such as a partition's indexes, and the source does not record those.
 ///
-/// `renames` are the concurrent renames that have not been undone.
+/// `undone` and `others` are the concurrent renames that have been undone, and the rest.
 #[must_use]
 pub fn first_wrong<'a>(
     found: &'a [Binding],
     sql: &str,
     effects: &Effects,
-    renames: &[&Rename],
+    undone: &[&Rename],
+    others: &[&Rename],
 ) -> Option<&'a Binding> {
     let mentions = Mentions::of(sql);
     found.iter().find(
@@ -67,8 +66,12 @@ pub fn first_wrong<'a>(
                 true => mentions.includes(name),
                 false => sql.contains(name),
             };
-            let is_reused = renames.iter().any(|it| it.frees(schema, name));
-            is_mentioned && !is_target && (*is_ambiguous || is_reused)
+            // The source has recorded the new name of an object that was renamed while the statement ran.
+            let is_recorded = undone
+                .iter()
+                .any(|it| it.frees(schema, name) && it.precedes(effects));
+            let is_reused = others.iter().any(|it| it.frees(schema, name));
+            is_mentioned && !is_target && !is_recorded && (*is_ambiguous || is_reused)
         },
     )
 }
@@ -84,15 +87,12 @@ mod tests {
     #[test]
     fn only_a_statement_that_other_ddl_may_have_overtaken_is_compared() {
         let current = effects(r#"{"began":5,"uses":[],"lists_all_uses":true}"#);
-        let is_compared = |tag, effects, time: Option<i64>| {
-            uses_to_compare(tag, effects, time.map(PgTime)).is_some()
-        };
-        assert!(is_compared("CREATE VIEW", &current, Some(5)));
-        assert!(is_compared("CREATE VIEW", &current, None));
-        assert!(!is_compared("CREATE VIEW", &current, Some(4)));
-        assert!(!is_compared("CREATE EXTENSION", &current, None));
-        let older = effects(r#"{"began":5,"uses":[]}"#);
-        assert!(!is_compared("CREATE VIEW", &older, None));
+        assert!(is_overtaken(&current, Some(PgTime(5))));
+        assert!(is_overtaken(&current, None));
+        assert!(!is_overtaken(&current, Some(PgTime(4))));
+        assert!(uses_to_compare("CREATE VIEW", &current).is_some());
+        assert!(uses_to_compare("CREATE EXTENSION", &current).is_none());
+        assert!(uses_to_compare("CREATE VIEW", &effects(r#"{"uses":[]}"#)).is_none());
     }
 
     #[test]
@@ -104,7 +104,7 @@ mod tests {
             description: String::new(),
             is_ambiguous: name != "single",
         });
-        let wrong = |sql| first_wrong(&found, sql, &effects, &[]).map(|it| it.name.as_str());
+        let wrong = |sql| first_wrong(&found, sql, &effects, &[], &[]).map(|it| it.name.as_str());
         assert_eq!(wrong("ALTER TABLE t ALTER id TYPE bigint"), None);
         assert_eq!(wrong("ALTER TABLE t ADD c single"), None);
         assert_eq!(wrong("ALTER TABLE t ADD CHECK (F(id))"), Some("f"));

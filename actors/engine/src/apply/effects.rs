@@ -47,8 +47,10 @@ pub struct Effects {
     pub ended: Option<i64>,
     /// The objects that the statement touched.
     pub objects: Vec<Object>,
-    /// The unqualified names in the statement that exist in several schemas of the search path, as a JSON array.
+    /// The unqualified names in the statement that exist in several schemas of the search path, or not in its first, as a JSON array.
     pub shadowing: Option<String>,
+    /// The search path without the schemas that were missing or that the role could not use.
+    pub effective_path: Option<String>,
     /// The objects that the statement's definitions depend on, as rows of `pg_identify_object_as_address`. A replica may lack
     /// those that are marked `is_optional`.
     pub uses: Option<serde_json::Value>,

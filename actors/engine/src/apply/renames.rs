@@ -18,6 +18,7 @@ use self::name_change::significant_words;
 pub use self::name_change::{Move, NameChange, Step};
 use super::{
     ddl::{Context, identifier},
+    effects::Effects,
     fallback::is_undefined,
     stand_ins::Setup,
 };
@@ -94,19 +95,45 @@ impl Rename {
         identifier(old) == if self.is_of_schema() { schema } else { name }
     }
 
+    /// Returns whether the rename committed before a statement ended.
+    pub(super) fn precedes(&self, statement: &Effects) -> bool {
+        self.committed_at < statement.ended.map(PgTime)
+    }
+
+    /// Returns whether a statement may have used the renamed object. A statement that names a table directly locks it, and thus
+    /// prevents the rename. It can only have used the table's row type or a `regclass` constant, and the source records both.
+    #[must_use]
+    pub fn may_be_used_by(&self, statement: &Effects) -> bool {
+        let is_decidable = statement.lists_all_uses && self.change.is_of_table();
+        let uses = statement
+            .uses
+            .as_ref()
+            .and_then(serde_json::Value::as_array);
+        uses.filter(|_| is_decidable).is_none_or(|uses| {
+            let mut addresses = uses.iter().map(|it| Mentions::of(&it.to_string()));
+            addresses.any(|address| self.change.former_parts().all(|it| address.includes(it)))
+        })
+    }
+
     /// Returns the step that gives the object its old name back.
     #[must_use]
     pub fn undo(&self) -> Step {
-        self.change.undo()
+        match self.change.is_omitted {
+            // The statement must not use a newer object in place of the one that the replica lacks.
+            true => self.make_room(),
+            false => self.change.undo(),
+        }
+    }
+
+    fn make_room(&self) -> Step {
+        let aside = format!("pgcapture_aside_{}_{}", self.at.lsn.0, self.at.seq);
+        self.change.make_room(&aside)
     }
 
     /// Returns the step after which a failed [`undo`](Self::undo) can succeed: a newer object that has the old name is moved aside.
     #[must_use]
     pub fn remedy(&self, sqlstate: &str) -> Option<Step> {
-        let aside = format!("pgcapture_aside_{}_{}", self.at.lsn.0, self.at.seq);
-        DUPLICATE_NAME
-            .contains(&sqlstate)
-            .then(|| self.change.make_room(&aside))
+        DUPLICATE_NAME.contains(&sqlstate).then(|| self.make_room())
     }
 
     /// Returns whether a statement could use the wrong object after the undo has failed with `sqlstate`. A statement does not
@@ -129,7 +156,7 @@ impl Rename {
 
 impl fmt::Display for Rename {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.undo().reverse_sql)
+        formatter.write_str(&self.change.undo().reverse_sql)
     }
 }
 

@@ -107,11 +107,11 @@ pub const TABLE_DIFFERS: ErrorCode = ErrorCode {
 pub const DDL_FAILED: ErrorCode = ErrorCode {
     code: "PGC-A10",
     title: "a schema change could not be replayed",
-    text: "The statement succeeded on the source but fails on the replica, or its text is unknown. All \
+    text: "The statement succeeded on the source but fails on the replica, would use another object there, or its text is unknown. All \
            earlier transactions were applied. No part of this transaction was applied. After a cutover \
            the statement also applies to rows that only the old database has, in unlogged tables or \
            because of `--partial`.",
-    next: "fix the cause on the replica; the message names it, such as a missing role, privilege, extension \
+    next: "do what the message says, or fix the cause that it names on the replica, such as a missing role, privilege, extension \
            or setting",
 };
 

@@ -26,6 +26,18 @@ impl Session {
         self.connection.query_column(&sql, &[&name]).await
     }
 
+    /// Describes an object that one of `names` would mean, because it is earlier on the search path than the source's. `names` is
+    /// [`Effects::shadowing`](pgcapture_engine::apply::effects::Effects::shadowing).
+    pub(crate) async fn earlier_object(&mut self, names: &str) -> Result<Option<String>, PgError> {
+        let sql = format!(
+            "SELECT min(format('%s %I.%I', s.kind, nspname, name)) \
+             FROM jsonb_to_recordset($1::jsonb) s (kind text, name name, earlier name[]), LATERAL (\
+              SELECT nspname FROM (\n{NAMED}) named JOIN pg_namespace n ON n.oid = schema_id \
+              WHERE named.kind = s.kind AND object_name = name AND nspname = ANY (earlier) OFFSET 0) found"
+        );
+        self.connection.query_value(&sql, &[&names]).await
+    }
+
     /// Returns the IDs of the subtransactions that have written dependencies so far, for [`Self::unexpected_bindings`].
     pub(crate) async fn dependency_writers(&mut self) -> Result<Vec<String>, PgError> {
         let sql = format!("SELECT DISTINCT d.xmin::text FROM pg_depend d WHERE {IS_RECENT}");
@@ -77,9 +89,10 @@ impl Session {
     ///
     /// The server's error for the first object that does not exist.
     pub(crate) async fn check_used(&mut self, addresses: &Value) -> Result<(), PgError> {
+        // PostgreSQL cannot look up the relation that holds a composite type's attributes.
         let sql = "SELECT count(pg_get_object_address(type, object_names, coalesce(object_args, '{}'))) \
              FROM jsonb_to_recordset($1::jsonb) a (type text, object_names text[], object_args text[], is_optional boolean) \
-             WHERE is_optional IS NOT true";
+             WHERE is_optional IS NOT true AND type <> 'composite type'";
         self.connection
             .query(sql, &[&addresses.to_string()])
             .await

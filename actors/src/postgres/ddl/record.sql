@@ -641,7 +641,8 @@ BEGIN
     PERFORM pgcapture.note_grantees(TG_TAG, found.words) WHERE TG_EVENT <> 'sql_drop';
     -- This stays a string, because the statement's code can change the setting.
     effects := coalesce(effects, '{}')
-        || jsonb_build_object('shadowing', nullif(current_setting(pgcapture.shadowing_setting(stack), true), ''));
+        || jsonb_build_object('shadowing', nullif(current_setting(pgcapture.shadowing_setting(stack), true), ''),
+            'effective_path', CASE WHEN author IS NOT NULL THEN pgcapture.effective_path() END);
     IF author IS NOT NULL AND TG_EVENT <> 'ddl_command_start' AND TG_TAG NOT IN ('GRANT', 'REVOKE') THEN
         effects := effects
             || jsonb_build_object('rights', pgcapture.author_rights(author, found.words, TG_EVENT = 'ddl_command_end'));

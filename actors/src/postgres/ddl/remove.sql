@@ -41,7 +41,7 @@ BEGIN
             'ddl_publications', 'default_privileges', 'delete_membership',
             'detach_correction', 'detach_once', 'detach_preparation', 'detached_partition', 'dropped_objects',
             'empty_spares', 'exact_grant', 'exact_index', 'find_relation', 'finish_type_changes',
-            'first_statement', 'forget_readers',
+            'effective_path', 'first_statement', 'forget_readers',
             'forget_rows', 'forget_table', 'former_grantees', 'gather_tables', 'granted_tables', 'guard_rows', 'has_tag',
             'index_names_correction', 'invalidate_pgoutput', 'is_boundary', 'is_in_script', 'is_new_table',
             'is_our_publication', 'is_own_statement', 'is_own_write', 'is_recent',

@@ -10,12 +10,14 @@ BEGIN
 END
 $function$;
 
--- Lists the unqualified names of the statement's targets and tables that several schemas of the search path have. It runs
--- in ddl_command_start, because the statement may move or drop these objects.
+-- Lists the unqualified names of the statement's targets and tables that several schemas of the search path have, or only
+-- a schema that is not its first. `earlier` lists the schemas that were searched in vain. It runs in ddl_command_start, because
+-- the statement may move or drop these objects.
 CREATE OR REPLACE FUNCTION pgcapture.note_shadowing(stack text, tag text)
 RETURNS void LANGUAGE plpgsql AS $function$
 DECLARE
-    path constant name[] := array_remove(current_setting('pgcapture.caller_schemas')::name[], 'pg_catalog');
+    path constant name[] := ARRAY(SELECT entry FROM unnest(current_setting('pgcapture.caller_schemas')::name[]) entry
+        WHERE entry !~ '^pg_');
     words text;
     names text;
 BEGIN
@@ -36,15 +38,28 @@ BEGIN
                     'on', 'of', 'like', 'references', 'partition', 'inherit', 'from') END
         )
         SELECT jsonb_agg(shadowing) INTO names FROM (
-            SELECT kind, name, array_agg(nspname ORDER BY array_position(path, nspname)) AS schemas
+            SELECT kind, name, array_agg(nspname ORDER BY array_position(path, nspname)) AS schemas,
+                path[1:min(array_position(path, nspname)) - 1] AS earlier
             FROM mentioned, LATERAL (SELECT DISTINCT kind, schema_id FROM (
 /* named.sql */
             ) named WHERE object_name = name) candidate JOIN pg_namespace n ON n.oid = schema_id
-            WHERE nspname = ANY (path) AND nspname !~ '^pg_' GROUP BY kind, name HAVING count(*) > 1
+            WHERE nspname = ANY (path) GROUP BY kind, name
+            HAVING count(*) > 1 OR min(array_position(path, nspname)) > 1
         ) shadowing;
     END IF;
     -- Set for the session, because a statement with CONCURRENTLY ends in another transaction.
     PERFORM set_config(pgcapture.shadowing_setting(stack), coalesce(names, ''), false);
+END
+$function$;
+
+-- Returns the caller's search path without the schemas that are missing or that the caller may not use, or NULL if none is left.
+CREATE OR REPLACE FUNCTION pgcapture.effective_path()
+RETURNS text LANGUAGE plpgsql AS $function$
+BEGIN
+    RETURN (SELECT string_agg(quote_ident(entry), ', ' ORDER BY place)
+        FROM unnest(current_setting('pgcapture.caller_schemas')::text[]) WITH ORDINALITY path (entry, place)
+        WHERE entry !~ '^pg_temp'
+        AND (entry <> 'pg_catalog' OR current_setting('pgcapture.caller_path') ~* '[[:<:]]pg_catalog[[:>:]]'));
 END
 $function$;
 
@@ -55,13 +70,19 @@ CREATE OR REPLACE FUNCTION pgcapture.used_objects()
 RETURNS jsonb LANGUAGE plpgsql AS $function$
 BEGIN
     RETURN (
-        WITH definitions AS (
+        WITH parts AS (
             -- With CONCURRENTLY, an earlier transaction has written an index's dependencies.
             SELECT part.*, made.command_tag = 'CREATE INDEX' AS is_new FROM pg_event_trigger_ddl_commands() made, LATERAL (
                 SELECT made.classid, made.objid
                 UNION ALL SELECT classid, objid FROM pg_depend WHERE refclassid = made.classid AND refobjid = made.objid
                 AND (deptype = 'i' OR deptype = 'a' AND classid = ANY ('{pg_attrdef, pg_constraint}'::regclass[]))
             ) part
+        ), definitions AS (
+            TABLE parts
+            -- The expressions of an exclusion constraint belong to its index.
+            UNION ALL SELECT owned.*, false FROM parts, LATERAL (SELECT d.classid, d.objid FROM pg_depend d
+                WHERE refclassid = parts.classid AND refobjid = parts.objid AND deptype = 'i' OFFSET 0) owned
+            WHERE parts.classid = 'pg_constraint'::regclass
         ), used AS MATERIALIZED (
             SELECT class, id, bool_and(is_optional) AS is_optional FROM definitions part, LATERAL (
                 SELECT refclassid AS class, refobjid AS id, CASE WHEN refclassid = 'pg_class'::regclass

@@ -47,6 +47,11 @@ async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
             "ALTER INDEX t_pkey RENAME TO t_key; CREATE INDEX t_pkey ON t (e); \
              ALTER TEXT SEARCH CONFIGURATION words RENAME TO terms; CREATE TEXT SEARCH CONFIGURATION words (COPY = simple)",
         ),
+        // The move cannot be undone, because the new table has an index of the same name. The statement does not use the table.
+        (
+            "CREATE TABLE unrelated (done int)",
+            "ALTER TABLE done SET SCHEMA r; CREATE TABLE done (id int PRIMARY KEY)",
+        ),
         // The renamed objects are gone, and the statements have nothing to do with them.
         (
             "CREATE TABLE columns (q int)",
@@ -100,7 +105,8 @@ async fn ddl_is_replayed_after_a_move_that_has_overtaken_it() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rename_that_commits_while_the_statement_waits_is_undone() -> Result<()> {
-    let pair = Pair::of(TYPES, "").await?;
+    let schema = format!("{TYPES}; CREATE SCHEMA s; CREATE TYPE s.a AS ENUM ()");
+    let pair = Pair::of(&schema, "").await?;
     pair.follow("--whole-schema").await?;
     let source = &pair.harness.server;
     let (slow, swapping) = (

@@ -44,6 +44,9 @@ pub struct NameChange {
     is_label: bool,
     #[serde(default)]
     moved: Option<Move>,
+    /// Whether the replica has omitted the statement, because it lacks the object.
+    #[serde(default)]
+    pub(super) is_omitted: bool,
 }
 
 impl NameChange {
@@ -81,6 +84,17 @@ impl NameChange {
             new: new.clone(),
             is_label,
             moved: None,
+            is_omitted: false,
+        })
+    }
+
+    /// Parses a rename that the replica has omitted. A missing schema needs no record, because no object is in it.
+    #[must_use]
+    pub fn of_omitted_rename(sql: &str) -> Option<Self> {
+        let change = Self::of_rename(sql).filter(|it| !it.is_of_schema())?;
+        Some(Self {
+            is_omitted: true,
+            ..change
         })
     }
 
@@ -89,7 +103,17 @@ impl NameChange {
     }
 
     pub(super) fn moves_table(&self) -> bool {
-        self.moved.is_some() && words(&self.before, 2) == ["ALTER", "TABLE"]
+        self.moved.is_some() && self.is_of_table()
+    }
+
+    pub(super) fn is_of_table(&self) -> bool {
+        words(&self.before, 2) == ["ALTER", "TABLE"]
+    }
+
+    /// Returns the parts of the object's former qualified name that are known, as written in SQL.
+    pub(super) fn former_parts(&self) -> impl Iterator<Item = &str> {
+        let name = self.moved.as_ref().map(|it| it.name.as_str());
+        name.into_iter().chain([self.old.as_str()])
     }
 
     /// Returns the object's unqualified names before and after the change, as written in SQL.
@@ -200,6 +224,7 @@ impl Move {
             new: self.target.clone(),
             is_label: false,
             moved: Some(self),
+            is_omitted: false,
         })
     }
 }
