@@ -74,9 +74,9 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Remembers an omitted statement if it is a rename.
+    /// Remembers an omitted statement if it renames or moves an object.
     pub(super) fn record_omitted_rename(&mut self, at: Checkpoint, attempt: &Attempt) {
-        if let Some(change) = NameChange::of_omitted_rename(&attempt.sql) {
+        if let Some(change) = NameChange::of_omitted(&attempt.sql) {
             self.renames
                 .record(at, change, &attempt.context, attempt.setup.as_ref());
         }

@@ -118,10 +118,10 @@ impl Rename {
     /// Returns the step that gives the object its old name back.
     #[must_use]
     pub fn undo(&self) -> Step {
-        match self.change.is_omitted {
+        match self.change.omitted {
             // The statement must not use a newer object in place of the one that the replica lacks.
-            true => self.make_room(),
-            false => self.change.undo(),
+            Some(_) => self.make_room(),
+            None => self.change.undo(),
         }
     }
 
@@ -156,7 +156,8 @@ impl Rename {
 
 impl fmt::Display for Rename {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.change.undo().reverse_sql)
+        let replayed = self.change.undo().reverse_sql;
+        formatter.write_str(self.change.omitted.as_ref().unwrap_or(&replayed))
     }
 }
 

@@ -108,16 +108,22 @@ async fn a_newer_schema_does_not_join_the_search_path() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_newer_function_does_not_replace_one_that_the_replica_lacks() -> Result<()> {
-    let pair = Pair::of(SCHEMA, "").await?;
-    pair.follow("").await?;
-    let source = &pair.harness.server;
-    let slow = source.session("postgres").await?;
-    slow.sql("BEGIN; ALTER TABLE parent ADD g int GENERATED ALWAYS AS (f(id)) STORED")
-        .await?;
-    source.sql("ALTER FUNCTION f RENAME TO old; CREATE FUNCTION f(numeric) RETURNS int IMMUTABLE RETURN 2").await?;
-    slow.sql("COMMIT").await?;
-    pair.until("halted", "function f(integer) does not exist")
-        .await
+    for change in ["RENAME TO old", "SET SCHEMA app"] {
+        let pair = Pair::of(SCHEMA, "").await?;
+        pair.follow("").await?;
+        let source = &pair.harness.server;
+        let slow = source.session("postgres").await?;
+        slow.sql("BEGIN; ALTER TABLE parent ADD g int GENERATED ALWAYS AS (f(id)) STORED")
+            .await?;
+        let replace = format!(
+            "ALTER FUNCTION f {change}; CREATE FUNCTION f(numeric) RETURNS int IMMUTABLE RETURN 2"
+        );
+        source.sql(&replace).await?;
+        slow.sql("COMMIT").await?;
+        pair.until("halted", "function f(integer) does not exist")
+            .await?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -44,9 +44,9 @@ pub struct NameChange {
     is_label: bool,
     #[serde(default)]
     moved: Option<Move>,
-    /// Whether the replica has omitted the statement, because it lacks the object.
+    /// The statement, if the replica has omitted it because it lacks the object.
     #[serde(default)]
-    pub(super) is_omitted: bool,
+    pub(super) omitted: Option<String>,
 }
 
 impl NameChange {
@@ -84,17 +84,24 @@ impl NameChange {
             new: new.clone(),
             is_label,
             moved: None,
-            is_omitted: false,
+            omitted: None,
         })
     }
 
-    /// Parses a rename that the replica has omitted. A missing schema needs no record, because no object is in it.
+    /// Parses a rename or a move that the replica has omitted. A missing schema needs no record, because no object is in it.
     #[must_use]
-    pub fn of_omitted_rename(sql: &str) -> Option<Self> {
-        let change = Self::of_rename(sql).filter(|it| !it.is_of_schema())?;
+    pub fn of_omitted(sql: &str) -> Option<Self> {
+        let words = alter_words(sql)?;
+        // Only the old name matters, so a move is parsed as a rename.
+        let change = match words.as_slice() {
+            [subject @ .., set, schema, target] if is(set, "SET") && is(schema, "SCHEMA") => {
+                Self::of_rename(&format!("{} RENAME TO {target}", subject.join(" ")))
+            }
+            _ => Self::of_rename(sql),
+        };
         Some(Self {
-            is_omitted: true,
-            ..change
+            omitted: Some(words.join(" ")),
+            ..change.filter(|it| !it.is_of_schema())?
         })
     }
 
@@ -224,7 +231,7 @@ impl Move {
             new: self.target.clone(),
             is_label: false,
             moved: Some(self),
-            is_omitted: false,
+            omitted: None,
         })
     }
 }
