@@ -12,6 +12,8 @@ pub mod clock;
 
 pub mod causes;
 
+pub mod crypto;
+
 pub mod settings_file;
 
 pub mod memory;

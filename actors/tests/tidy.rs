@@ -42,7 +42,7 @@ const ACYCLIC_DIRS: [&str; 13] = [
     "node/src/",
 ];
 
-/// The only crates that opt out of the workspace lints, which forbid `unsafe`.
+/// The only crates with code that opt out of the workspace lints, which forbid `unsafe`.
 const UNSAFE: [&str; 2] = ["actors/kafka-native/Cargo.toml", "node/heap/Cargo.toml"];
 
 /// Dependency rule for a crate: the workspace crates that it may use and the third-party crates
@@ -470,7 +470,9 @@ fn every_member_has_a_dependency_rule_and_inherits_workspace_versions_and_lints(
                 breaks.push(format!("{path}: {name} names a version of its own"));
             }
         }
-        if !UNSAFE.contains(&path.as_str()) && !manifest.contains("\n[lints]\nworkspace = true") {
+        let has_own_lints =
+            UNSAFE.contains(&path.as_str()) || path == "deploy/workspace-hack/Cargo.toml";
+        if !has_own_lints && !manifest.contains("\n[lints]\nworkspace = true") {
             breaks.push(format!("{path} does not take the workspace's lints"));
         }
     }

@@ -8,7 +8,7 @@ use std::{ops::Range, time::Duration};
 use anyhow::{Context as _, Result};
 use clap::ValueEnum;
 use pgcapture_harness::{Node, Server, Stop};
-use rand::{Rng as _, rngs::StdRng};
+use rand::{RngExt as _, rngs::StdRng};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep, timeout};
 

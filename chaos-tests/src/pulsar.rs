@@ -13,7 +13,7 @@ use std::{ops::Range, path::PathBuf, sync::Arc, time::Duration};
 use anyhow::{Context as _, Result};
 use clap::{Args, ValueEnum};
 use pgcapture_harness::{Node, Port, Pulsar, SOURCE, Server};
-use rand::{Rng as _, rngs::StdRng};
+use rand::{RngExt as _, rngs::StdRng};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 

@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, fs, ops::Range, time::Duration};
 use anyhow::{Context as _, Result};
 use clap::Args;
 use pgcapture_harness::{SOURCE, Session, TIMEOUT, until_within};
-use rand::{Rng as _, rngs::StdRng, seq::SliceRandom as _};
+use rand::{RngExt as _, rngs::StdRng, seq::SliceRandom as _};
 use serde::Serialize;
 use tokio::{
     sync::watch,

@@ -4,7 +4,7 @@
 use std::{str::FromStr, time::Duration};
 
 use clap::{Args, ValueEnum};
-use rand::{Rng as _, rngs::StdRng, seq::SliceRandom as _};
+use rand::{RngExt as _, rngs::StdRng, seq::SliceRandom as _};
 
 /// Minimum fault rate for a valid run.
 const FAULTS_PER_MINUTE_MIN: u64 = 2;

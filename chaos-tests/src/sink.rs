@@ -24,7 +24,7 @@ use std::{collections::BTreeSet, ops::Range, time::Duration};
 use anyhow::{Result, bail, ensure};
 use clap::Args;
 use pgcapture_harness::{until, until_within};
-use rand::{Rng as _, rngs::StdRng};
+use rand::{RngExt as _, rngs::StdRng};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},

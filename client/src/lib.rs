@@ -94,10 +94,10 @@
 //! | `json`, `jsonb` | `serde_json::Value` | `json` |
 //! | `uuid` | `uuid::Uuid` | `uuid` |
 //! | `timestamptz`, `timestamp` | `SystemTime` | |
-//! | `timestamptz` | `chrono::DateTime<Utc>`, `jiff::Timestamp` | `chrono`, `jiff` |
-//! | `timestamp` | `chrono::NaiveDateTime`, `jiff::civil::DateTime` | `chrono`, `jiff` |
-//! | `date` | `chrono::NaiveDate`, `jiff::civil::Date` | `chrono`, `jiff` |
-//! | `time` | `chrono::NaiveTime`, `jiff::civil::Time` | `chrono`, `jiff` |
+//! | `timestamptz` | `chrono::DateTime<Utc>`, `jiff::Timestamp` | `chrono`, `jiff-1` |
+//! | `timestamp` | `chrono::NaiveDateTime`, `jiff::civil::DateTime` | `chrono`, `jiff-1` |
+//! | `date` | `chrono::NaiveDate`, `jiff::civil::Date` | `chrono`, `jiff-1` |
+//! | `time` | `chrono::NaiveTime`, `jiff::civil::Time` | `chrono`, `jiff-1` |
 //! | dates and times with `infinity` | [`types::Date<T>`](types::Date), [`types::Timestamp<T>`](types::Timestamp) | |
 //! | `interval` | [`types::Interval`] | |
 //! | `inet`, `cidr` | [`types::Inet`]; `IpAddr` without the network | |
@@ -106,6 +106,8 @@
 //! | arrays | `Vec<T>`; `Vec<Option<T>>` where elements may be NULL | |
 //! | multidimensional arrays | [`types::Array<T>`](types::Array) | |
 //! | domains | as their base type | |
+//!
+//! The feature `jiff` provides the same conversions as `jiff-1`, for jiff 0.2.
 //!
 //! Use `Option` for a nullable column and [`Field`] for a column that may be an unchanged TOAST
 //! value. The wire does not carry a domain's base type. If the bytes are ambiguous, as for a `real`
@@ -180,6 +182,10 @@ pub mod testkit;
 mod trust;
 pub mod types;
 mod wire;
+
+// The dependency only enables that crate's conversions from PostgreSQL values.
+#[cfg(feature = "decimal")]
+use rust_decimal as _;
 
 pub use crate::{
     change::{Change, Changed},

@@ -146,7 +146,6 @@ impl Command {
 }
 
 /// Runs a command, prints any error and returns the exit code.
-#[must_use]
 pub fn run(cli: Cli) -> LocalBoxFuture<'static, ExitCode> {
     // Boxing compiles the commands with this crate, in parallel with other crates, instead of again
     // at the end of the build.

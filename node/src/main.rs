@@ -12,7 +12,7 @@ fn main() -> anyhow::Result<ExitCode> {
     // A build outside the Git repository can set its commit in this variable.
     version::set_commit(option_env!("PGCAPTURE_COMMIT").unwrap_or(pgcapture_commit::commit!()));
     // Two crypto providers may be linked in, so select one before its first use.
-    let installed = rustls::crypto::ring::default_provider().install_default();
+    let installed = pgcapture_actors::crypto::provider().install_default();
     debug_assert!(installed.is_ok(), "no TLS provider should be installed yet");
     let cli = Cli::parse_or_exit();
     if cli.command.runs_node() {

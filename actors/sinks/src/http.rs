@@ -42,8 +42,8 @@ pub(crate) fn client(secrets: &Secrets, timeout: Duration) -> Result<Client, Sin
         }
         roots.add_parsable_certificates(system.certs);
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let tls = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let tls =
+        ClientConfig::builder_with_provider(tls_provider()).with_safe_default_protocol_versions();
     let tls = tls.map_err(|error| invalid(&error))?;
     Client::builder()
         .tls_backend_preconfigured(tls.with_root_certificates(roots).with_no_client_auth())
@@ -88,4 +88,12 @@ pub(crate) async fn body(mut response: Response, limit: usize) -> Result<Vec<u8>
     }
     body.truncate(limit);
     Ok(body)
+}
+
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange; docs/decisions.md says why it is kept"
+)]
+pub(crate) fn tls_provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -405,7 +405,7 @@ impl TakeOver<'_> {
             }
             LogStart::Gap(reset) => {
                 self.attest_first(Origin::CAPTURED).await?;
-                let slot = Some(confirmed).filter(|_| is_whole);
+                let slot = is_whole.then_some(confirmed);
                 self.handle_gap(reset, lost, slot, is_moved).await
             }
             LogStart::ForcedAdvance(reset) => {

@@ -257,7 +257,7 @@ pub(super) struct Permit(Arc<AtomicU32>);
 
 impl Permit {
     pub(super) fn take(count: &Arc<AtomicU32>) -> Option<Self> {
-        let taken = count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
+        let taken = count.try_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
             (count < NODE_RANGES_MAX).then_some(count + 1)
         });
         taken.ok().map(|_| Self(Arc::clone(count)))

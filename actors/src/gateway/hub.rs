@@ -180,7 +180,7 @@ impl Hub {
             })
             .await?;
         let most = self.limits.subscriptions_max;
-        let admitted = count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
+        let admitted = count.try_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
             (count < most).then_some(count + 1)
         });
         match admitted {

@@ -122,7 +122,7 @@ impl AgentHost for FakeClusterState {
         let failures = &self.keep_failures;
         let fails = |left: usize| left.checked_sub(1);
         if failures
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, fails)
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, fails)
             .is_ok()
         {
             return Err(HostError {

@@ -109,7 +109,7 @@ fn a_mismatched_sample_stops_the_wal_reader_with_a_warning() {
         spec.limits.verify_reader = Some(Duration::ZERO);
         let agent = harness.start(spec);
         let write = async {
-            for id in 0.. {
+            for id in 0..1_000_000_000 {
                 harness.sql(&rows(id, 1)).await;
                 harness.reached(harness.wal_end().await).await;
             }

@@ -20,7 +20,7 @@ use pgcapture_actors::{
     supervise::{TaskKind, spawn},
 };
 use pgcapture_engine::checkpoint::{Checkpoint, Epoch};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::{
     files::{DIRECTORY, start_writer},

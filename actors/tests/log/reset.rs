@@ -15,7 +15,7 @@ use pgcapture_actors::log::{
     transfer,
 };
 use pgcapture_engine::checkpoint::{Checkpoint, Epoch};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::{
     files::{DIRECTORY, segments, small_segments, start_writer},

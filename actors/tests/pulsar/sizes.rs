@@ -9,7 +9,7 @@ use pgcapture_engine::{
 use pgcapture_harness::until;
 use pgcapture_proto::pgcapture::{Change, Field, Message, field, message::Type};
 use prost::Message as _;
-use rand::RngCore as _;
+use rand::Rng as _;
 
 use super::broker::{name, open, shared, stored};
 use crate::log::rows::{commit_lsn, commit_time, transaction};

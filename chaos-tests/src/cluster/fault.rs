@@ -1,7 +1,7 @@
 //! Chooses the node faults of the `cluster` scenario. This module is pure: it takes a random
 //! generator and executes nothing.
 
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt as _, rngs::StdRng};
 
 use crate::{nemesis::Kind, schedule::name_of};
 

@@ -14,7 +14,7 @@ use anyhow::Result;
 use pgcapture_harness::Capture;
 use pgcapture_proto::pgcapture::{CaptureAck, CaptureMessage};
 use prost_types::Value;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng, rngs::StdRng};
 use tokio::time::{Instant, timeout};
 
 use super::copy::Copy;

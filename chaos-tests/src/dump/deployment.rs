@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use pgcapture_harness::{Node, SOURCE, Server, Session, Stop, until};
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt as _, rngs::StdRng};
 use serde_json::Value;
 
 use super::{

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use pgcapture_harness::Session;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng, rngs::StdRng};
 use tokio::{sync::watch, time::Instant};
 
 use crate::task_group::{PhaseSignal, TaskGroup};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use pgcapture_harness::{Consumer, Harness, Node, SOURCE, Stop, Writer};
-use rand::{Rng as _, rngs::StdRng};
+use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
 
 use super::fault::Fault;

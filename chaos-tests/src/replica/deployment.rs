@@ -6,7 +6,7 @@ use std::{ops::Range, time::Duration};
 use anyhow::{Result, bail};
 use clap::ValueEnum;
 use pgcapture_harness::{Harness, Link, Server, Stop};
-use rand::{Rng as _, rngs::StdRng};
+use rand::{RngExt as _, rngs::StdRng};
 use serde::Serialize;
 use tokio::time::sleep;
 

@@ -4,7 +4,7 @@
 //! results of changes from the whole run, which no later TRUNCATE or resync has repaired.
 
 use clap::ValueEnum;
-use rand::{Rng as _, rngs::StdRng};
+use rand::{RngExt as _, rngs::StdRng};
 
 use super::load::Table;
 use crate::schedule::Deck;

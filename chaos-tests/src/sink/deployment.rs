@@ -5,7 +5,7 @@ use std::{ops::Range, time::Duration};
 use anyhow::{Context as _, Result, bail};
 use clap::ValueEnum;
 use pgcapture_harness::{Cluster, Node, SOURCE, Stop, until};
-use rand::{Rng as _, rngs::StdRng};
+use rand::{RngExt as _, rngs::StdRng};
 use rustix::process::Signal;
 use tokio::time::sleep;
 

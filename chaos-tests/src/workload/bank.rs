@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use pgcapture_harness::{Session, is_outcome_unknown};
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt as _, rngs::StdRng};
 
 use super::schema::{ACCOUNTS, BALANCE};
 use crate::task_group::PhaseSignal;

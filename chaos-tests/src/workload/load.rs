@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::Result;
 use pgcapture_harness::Session;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng, rngs::StdRng};
 use tokio::{sync::watch, time::Instant};
 
 use super::{

@@ -5,7 +5,7 @@
 //! numbers and row keys are never reused, so each row in the stream identifies the write that
 //! caused it. Rows touched by a transaction with an unknown outcome are never touched again.
 
-use rand::Rng;
+use rand::{Rng, RngExt as _};
 
 use super::journal::{Outcome, Transaction, Write};
 use crate::history::row::{Operation, hash_text};

@@ -21,6 +21,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::Stream;
+use jiff_0_2 as jiff;
 use pgcapture::{
     Ack, Change, Changed, Checkpoint, Client, ClientBuilder, Code, Columns, Consumer, Debounced,
     DecodeError, DumpEvents, DumpHandle, DumpProgress, DumpState, DumpTrouble, Error, Event,

@@ -115,7 +115,6 @@ impl Failure {
     }
 
     /// Prints the failure to stderr and returns the exit code.
-    #[must_use]
     pub fn report(&self, global: &Global) -> ExitCode {
         if !self.text.is_empty() || !self.code.is_empty() {
             let mut out = String::new();

@@ -44,6 +44,7 @@ mod protocol;
 mod heartbeat;
 
 mod members;
+mod messages;
 
 mod step_down;
 

@@ -124,8 +124,7 @@ impl Store {
                 path: path.clone(),
                 source,
             })?;
-        let backend = FileBackend::new(file).map_err(|error| open_error(error, &path))?;
-        Self::open_on(backend, directory, lock)
+        Self::open_on(FileBackend::new(file), directory, lock)
     }
 
     fn open_on(

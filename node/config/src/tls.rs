@@ -189,7 +189,7 @@ impl TlsSnapshot {
 
 impl TlsContext {
     fn new(cert: &[u8], key: &[u8], ca: Option<&[u8]>, has_roles: bool) -> anyhow::Result<Self> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(pgcapture_actors::crypto::provider());
         let chain: Vec<_> = CertificateDer::pem_slice_iter(cert).collect::<Result<_, _>>()?;
         let own = chain
             .first()

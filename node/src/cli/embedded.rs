@@ -29,7 +29,7 @@ struct Embedded {
 ///
 /// Fails if the runtime cannot be built.
 pub fn run_node(resolver: impl SourceResolver + 'static) -> anyhow::Result<ExitCode> {
-    if rustls::crypto::ring::default_provider()
+    if pgcapture_actors::crypto::provider()
         .install_default()
         .is_err()
     {

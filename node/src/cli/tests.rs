@@ -4,7 +4,7 @@ mod texts;
 
 use std::collections::BTreeSet;
 
-use clap::{CommandFactory as _, error::ErrorKind};
+use clap::error::ErrorKind;
 use pgcapture_engine::{codes, metrics};
 
 use super::*;

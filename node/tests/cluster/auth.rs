@@ -148,7 +148,9 @@ async fn unauthenticated_clients_see_only_readiness() -> Result<()> {
     let mut roots = RootCertStore::empty();
     let ca = fs::read(certs.file("ca.crt"))?;
     roots.add(CertificateDer::from_pem_slice(&ca)?)?;
-    let config = ClientConfig::builder().with_root_certificates(roots);
+    let config = ClientConfig::builder_with_provider(pgcapture_actors::crypto::provider().into())
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots);
     let connector = TlsConnector::from(Arc::new(config.with_no_client_auth()));
     for (more, response) in [("", "HTTP/1.1 403"), (bearer, "HTTP/1.1 200")] {
         let name = ServerName::try_from("localhost")?;

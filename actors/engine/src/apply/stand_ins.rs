@@ -42,7 +42,7 @@ pub fn stand_in(role: &str) -> String {
     if role.is_ascii() && role.len() <= PLAIN_NAME_BYTES_MAX {
         return format!("pgcapture_as_{role}");
     }
-    let hash = format!("{:x}", Sha256::digest(role));
+    let hash = hex::encode(Sha256::digest(role));
     format!("pgcapture_for_{hash:.32}")
 }
 

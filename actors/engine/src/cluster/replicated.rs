@@ -147,7 +147,7 @@ impl ReplicatedState {
         };
         let stream = &self.state.sources.get(name)?.stream;
         let is_unread = self.cursors.low_watermark(stream).is_none();
-        Some((stream.clone(), origin.previous?)).filter(|_| is_unread)
+        is_unread.then_some((stream.clone(), origin.previous?))
     }
 
     /// For a `RemoveFollower`, returns the subscription that retained the change log for the

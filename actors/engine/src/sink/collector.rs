@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use hmac::Mac as _;
+use hmac::KeyInit as _;
 use pgcapture_proto::{
     admin::v1::TypeLayout,
     pgcapture::{CaptureMessage, table_schema::Origin},

@@ -462,7 +462,7 @@ const fn cell(value: change::Value<'_>) -> Cell<'_> {
 
 fn hash(key: Option<&HashKey>, text: &str) -> Option<String> {
     let digest = key?.clone().chain_update(text).finalize().into_bytes();
-    Some(format!("{digest:x}"))
+    Some(hex::encode(digest))
 }
 
 /// Returns the columns that the sink writes, with their masks.
@@ -540,8 +540,8 @@ fn masked_column(column: &Column, mask: Option<&Mask>, hash_key: Option<&HashKey
             ..column.clone()
         },
         Some(Mask::Constant(text)) => {
-            let digest = <Sha256 as sha2::Digest>::digest(text);
-            as_text(format!("constant {digest:x}"), Some(text.clone()))
+            let digest = hex::encode(<Sha256 as sha2::Digest>::digest(text));
+            as_text(format!("constant {digest}"), Some(text.clone()))
         }
         Some(Mask::Hash) => {
             let existing = column.existing_rows_value.as_ref();

@@ -114,7 +114,7 @@ pub struct Progress {
 }
 
 fn fingerprint(hash: Sha256) -> String {
-    format!("{:x}", hash.finalize()).chars().take(16).collect()
+    hex::encode(hash.finalize()).chars().take(16).collect()
 }
 
 fn name_fingerprint(name: &TableName) -> String {

@@ -79,7 +79,8 @@ impl SlotProgress {
     }
 
     fn pin(&self) -> Option<(Lsn, u32)> {
-        Some((self.restart, self.oldest_xid?)).filter(|_| self.is_expensive())
+        self.is_expensive()
+            .then_some((self.restart, self.oldest_xid?))
     }
 }
 

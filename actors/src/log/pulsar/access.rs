@@ -130,7 +130,7 @@ impl Access {
         if with_system_roots {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crate::crypto::provider());
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|error| wrong(error.to_string()))?;

@@ -1,7 +1,7 @@
 //! Schema changes inside a backlog. The reader sees only the catalog after all of them.
 
 use pgcapture_harness::{Result, Server, Session, Stop};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tokio_postgres::error::SqlState;
 
 use super::harness::{Harness, seeds};

@@ -4,7 +4,7 @@
 use pgcapture_engine::decode::wal::FallbackReason;
 use pgcapture_harness::{Result, Session};
 use rand::{
-    Rng as _, SeedableRng as _,
+    RngExt as _, SeedableRng as _,
     rngs::StdRng,
     seq::{IndexedRandom as _, SliceRandom as _},
 };

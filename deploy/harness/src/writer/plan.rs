@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rand::{Rng as _, rngs::StdRng, seq::IteratorRandom as _};
+use rand::{RngExt as _, rngs::StdRng, seq::IteratorRandom as _};
 
 use crate::history::{IDS_PER_LANE, Outcome, Transaction};
 
@@ -74,7 +74,7 @@ impl Plan {
         self.next_id += 1;
 
         let changed = random.random_range(0..=UPDATED_MAX);
-        let updated = self.rows.iter().copied().choose_multiple(random, changed);
+        let updated = self.rows.iter().copied().sample(random, changed);
         let surplus = self.rows.len().saturating_sub(ROWS_WANTED);
         let others = self.rows.iter().filter(|key| !updated.contains(key));
         let deleted: Vec<i64> = others.copied().take(surplus).collect();

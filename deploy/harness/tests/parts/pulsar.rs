@@ -64,7 +64,11 @@ async fn a_cluster_matches_its_setup_and_survives_component_failures() -> Result
 async fn connect(pulsar: &Pulsar, token: &str) -> Result<Vec<u8>> {
     let mut trusted = RootCertStore::empty();
     trusted.add(CertificateDer::from_pem_file(pulsar.certificate())?)?;
-    let config = ClientConfig::builder().with_root_certificates(trusted);
+    #[expect(deprecated, reason = "ring is the only provider in the build")]
+    let provider = tokio_rustls::rustls::crypto::ring::default_provider();
+    let config = ClientConfig::builder_with_provider(provider.into())
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(trusted);
     let connector = TlsConnector::from(Arc::new(config.with_no_client_auth()));
     let url = pulsar.tls_url().expect("it serves TLS");
     let addresses = url.trim_start_matches("pulsar+ssl://");

@@ -116,7 +116,7 @@ impl CertificateAuthority {
         roots
             .add(self.cert.clone())
             .map_err(|error| unusable("ca.crt", &error))?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(pgcapture_actors::crypto::provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
             .build()
             .map_err(|error| unusable("ca.crt", &error))?;
@@ -153,7 +153,7 @@ fn params_of(key: &KeyPair) -> Result<CertificateParams, Failure> {
 fn validity_dates(days: u16) -> Result<(Date, Date), Failure> {
     let now = Timestamp::from_microsecond(clock::now().unix_micros());
     let now = now.map_err(|error| Failure::usage(format!("invalid system clock time: {error}")))?;
-    let today = now.to_zoned(TimeZone::UTC).date();
+    let today = now.to_zoned_datetime(TimeZone::UTC).date();
     let dates = today
         .yesterday()
         .and_then(|first| Ok((first, today.checked_add(i32::from(days).days())?)));

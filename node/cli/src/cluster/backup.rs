@@ -116,7 +116,7 @@ async fn download(
         output.write_all(&message.data).map_err(unwritable)?;
     }
     output.flush().map_err(unwritable)?;
-    let sum = format!("{:x}", hasher.finalize());
+    let sum = hex::encode(hasher.finalize());
     summary.filter(|it| it.sha256 == sum).ok_or_else(|| {
         let text = "the received bytes do not match the node's checksum";
         Failure::new(1, &codes::cluster::BACKUP_FAILED, text)

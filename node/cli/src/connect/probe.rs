@@ -72,7 +72,9 @@ fn config(client_tls: &ClientTls) -> Option<ClientConfig> {
     for root in CertificateDer::pem_slice_iter(&client_tls.ca) {
         roots.add(root.ok()?).ok()?;
     }
-    let builder = ClientConfig::builder().with_root_certificates(roots);
+    let builder = ClientConfig::builder_with_provider(pgcapture_actors::crypto::provider().into());
+    let builder = builder.with_safe_default_protocol_versions().ok()?;
+    let builder = builder.with_root_certificates(roots);
     let mut config = match &client_tls.identity {
         None => builder.with_no_client_auth(),
         Some((cert, key)) => {

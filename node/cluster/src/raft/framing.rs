@@ -7,7 +7,7 @@
 //! Every version ends with the SHA-256 of all preceding bytes, so that a reader can distinguish a
 //! newer file from a corrupt one.
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead as _, Read, Write};
 
 use sha2::{Digest as _, Sha256};
 
@@ -23,7 +23,16 @@ pub(super) fn has_valid_sum(mut reader: impl Read, length: u64) -> io::Result<bo
         return Ok(false);
     };
     let mut hasher = Sha256::new();
-    io::copy(&mut reader.by_ref().take(body), &mut hasher)?;
+    let mut body = io::BufReader::new(reader.by_ref().take(body));
+    loop {
+        let chunk = body.fill_buf()?;
+        let length = chunk.len();
+        if length == 0 {
+            break;
+        }
+        hasher.update(chunk);
+        body.consume(length);
+    }
     let mut sum = [0; SUM_BYTES as usize];
     reader.read_exact(&mut sum)?;
     Ok(hasher.finalize().as_slice() == sum)

@@ -1,9 +1,9 @@
 //! Leader heartbeats, with an interval that is independent of the response timeout.
 //!
-//! openraft uses one setting for both, and runs a timer that wakes every node at a fifth of that
-//! setting. The leader must send several heartbeats within the minimum election timeout. However, a
-//! response that arrives shortly after the next heartbeat is just as valid, and a busy node needs
-//! that slack: if the leader is not confirmed, all agents in the cluster lose their leases.
+//! openraft uses one setting for both. The leader must send several heartbeats within the minimum
+//! election timeout. However, a response that arrives shortly after the next heartbeat is just as
+//! valid, and a busy node needs that slack: if the leader is not confirmed, all agents in the
+//! cluster lose their leases.
 //!
 //! openraft's setting is therefore used as the response timeout, and this module sends the
 //! heartbeats. Each heartbeat is a leadership check (ReadIndex), which contacts all other nodes

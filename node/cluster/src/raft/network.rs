@@ -20,7 +20,7 @@ use openraft::{
     errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable},
     network::{RPCOption, RPCTypes, v2::RaftNetworkV2},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+        AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
         TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
@@ -38,6 +38,7 @@ use tonic::{Request, Response, Status};
 
 use super::{
     deadline::{timed_out, with_timeout},
+    messages::{AppendRange, AppendResponse, CandidateRequest},
     snapshot::{Snapshot, SnapshotFile},
     types::{Peer, SnapshotMeta, Types, Vote, from_bytes},
     wire::{self, WireMessage},
@@ -317,7 +318,7 @@ impl RaftNetworkV2<Types> for Client {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         // A heartbeat may take almost until the election timeout (see `raft::heartbeat`). An append with entries must
         // also wait for the disk.
         let limit = if rpc.entries.is_empty() {
@@ -325,13 +326,18 @@ impl RaftNetworkV2<Types> for Client {
         } else {
             option.soft_ttl().max(APPEND_TIMEOUT)
         };
-        self.raft_rpc(
-            &rpc,
-            RPCTypes::AppendEntries,
-            limit,
-            |mut client, message| async move { client.append_entries(message).await },
-        )
-        .await
+        let response: AppendResponse = self
+            .raft_rpc(
+                &rpc,
+                RPCTypes::AppendEntries,
+                limit,
+                |mut client, message| async move { client.append_entries(message).await },
+            )
+            .await?;
+        response.into_result(AppendRange::of(&rpc)).ok_or_else(|| {
+            let error = Status::internal("the node reported a conflict before the first entry");
+            RPCError::Unreachable(self.failed(&error))
+        })
     }
 
     async fn vote(
@@ -340,7 +346,7 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         self.raft_rpc(
-            &rpc,
+            &CandidateRequest::new(&rpc),
             RPCTypes::Vote,
             option.soft_ttl(),
             |mut client, message| async move { client.vote(message).await },
@@ -354,7 +360,7 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         self.raft_rpc(
-            &rpc,
+            &CandidateRequest::new(&rpc),
             RPCTypes::Vote,
             option.soft_ttl(),
             |mut client, message| async move { client.pre_vote(message).await },

@@ -12,7 +12,7 @@ use std::{
 
 use openraft::{
     async_runtime::watch::WatchReceiver as _,
-    raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest},
+    raft::{AppendEntriesRequest, TransferLeaderRequest},
 };
 use pgcapture_engine::{
     cluster::{Outcome, Request},
@@ -23,6 +23,7 @@ use tonic::Status;
 
 use super::{
     RaftConsensus,
+    messages::{AppendRange, AppendResponse, CandidateRequest},
     snapshot::{Snapshot, SnapshotFile, Snapshots},
     types::{SnapshotMeta, Types, Vote, cluster_of, from_bytes, to_bytes},
     wire::{self, WireMessage},
@@ -118,19 +119,25 @@ impl RaftConsensus {
     /// Passes an RPC to openraft, and encodes the response in the request's protocol version.
     pub async fn call(&self, call: Call, protocol: u32, body: &[u8]) -> Result<Vec<u8>, Status> {
         let raft = &self.inner.raft;
+        let own_vote = || raft.server_metrics().borrow_watched().vote;
         match call {
             Call::Append => {
                 let rpc: AppendEntriesRequest<Types> = read(body)?;
-                encode_response(raft.append_entries(rpc).await, protocol)
+                let range = AppendRange::of(&rpc);
+                let result = raft.append_entries(rpc).await;
+                encode_response(result.map(|it| AppendResponse::new(&it, range)), protocol)
             }
             Call::Vote => {
-                let mut rpc: VoteRequest<Types> = read(body)?;
+                let mut rpc: CandidateRequest = read(body)?;
                 // If this node knows that the leader is down, it can vote without waiting for the
                 // leader's lease to expire.
-                rpc.leadership_transfer |= self.has_lost_leader();
-                encode_response(raft.vote(rpc).await, protocol)
+                rpc.is_transfer |= self.has_lost_leader();
+                encode_response(raft.vote(rpc.into_request(own_vote())).await, protocol)
             }
-            Call::PreVote => encode_response(raft.pre_vote(read(body)?).await, protocol),
+            Call::PreVote => {
+                let rpc: CandidateRequest = read(body)?;
+                encode_response(raft.pre_vote(rpc.into_request(own_vote())).await, protocol)
+            }
             Call::Transfer => {
                 let rpc: TransferLeaderRequest<Types> = read(body)?;
                 encode_response(raft.handle_transfer_leader(rpc).await, protocol)

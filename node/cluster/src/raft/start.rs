@@ -278,7 +278,7 @@ pub(super) fn config(pace: RaftTiming, identity: &Identity) -> Result<openraft::
         // A leader restored after a restart could act on a state that has not caught up with its
         // Raft log.
         enable_leader_restore: Some(false),
-        backoff: "50ms 100ms 200ms ..500ms".to_owned(),
+        backoff: Some("50ms 100ms 200ms ..500ms".to_owned()),
         ..openraft::Config::default()
     };
     config.validate().map_err(RaftError::broken)

@@ -319,7 +319,7 @@ async fn a_snapshot_waits_for_disk_space_without_stopping_the_node() {
     let build = raft.inner.raft.trigger().snapshot().await;
     build.unwrap();
     let claims = tokio::time::timeout(Duration::from_secs(3), async {
-        for number in 0.. {
+        for number in 0..1_000_000_000 {
             raft.propose(claim_subscription(number % 9)).await.unwrap();
         }
     });

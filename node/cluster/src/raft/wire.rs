@@ -11,8 +11,8 @@ use openraft::{
     EntryPayload, Membership,
     impls::leader_id_adv::LeaderId,
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
-        TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+        TransferLeaderResponse, VoteResponse,
     },
 };
 use pgcapture_engine::{cluster::PROTOCOL_MISSING_RANGES, formats};
@@ -25,8 +25,11 @@ use pgcapture_proto::peer::v1::{
 use prost::Message;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::types::{
-    Entry, LogId, Peer, SnapshotMeta, StoredMembership, Types, Vote, from_bytes, to_bytes,
+use super::{
+    messages::{AppendResponse, CandidateRequest},
+    types::{
+        Entry, LogId, Peer, SnapshotMeta, StoredMembership, Types, Vote, from_bytes, to_bytes,
+    },
 };
 
 /// A value that can be sent in both encodings.
@@ -202,7 +205,7 @@ impl WireMessage for AppendEntriesRequest<Types> {
     }
 }
 
-impl WireMessage for AppendEntriesResponse<Types> {
+impl WireMessage for AppendResponse {
     type Message = RaftAppended;
 
     fn to_message(&self) -> io::Result<RaftAppended> {
@@ -227,21 +230,23 @@ impl WireMessage for AppendEntriesResponse<Types> {
     }
 }
 
-impl WireMessage for VoteRequest<Types> {
+impl WireMessage for CandidateRequest {
     type Message = RaftCandidate;
 
     fn to_message(&self) -> io::Result<RaftCandidate> {
         Ok(RaftCandidate {
             vote: Some(ballot(&self.vote)),
             last: encode_optional_log_id(self.last_log_id.as_ref()),
-            is_transfer: self.leadership_transfer,
+            is_transfer: self.is_transfer,
         })
     }
 
     fn of_message(message: RaftCandidate) -> io::Result<Self> {
-        let mut request = Self::new(vote(message.vote)?, message.last.map(log_id));
-        request.leadership_transfer = message.is_transfer;
-        Ok(request)
+        Ok(Self {
+            vote: vote(message.vote)?,
+            last_log_id: message.last.map(log_id),
+            is_transfer: message.is_transfer,
+        })
     }
 }
 

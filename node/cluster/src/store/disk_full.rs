@@ -7,7 +7,7 @@
 
 use std::{
     fmt::Debug,
-    io::{self, ErrorKind},
+    io::ErrorKind,
     ops::Bound,
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -96,7 +96,10 @@ impl<B> RetryingBackend<B> {
         Self { inner, space }
     }
 
-    fn retry_while_full(&self, mut write: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    fn retry_while_full(
+        &self,
+        mut write: impl FnMut() -> Result<(), BackendError>,
+    ) -> Result<(), BackendError> {
         let first = match write() {
             Err(error) if is_full(&error) => error,
             done => return done,
@@ -123,35 +126,32 @@ impl<B> RetryingBackend<B> {
     }
 }
 
-fn is_full(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-    )
+fn is_full(error: &BackendError) -> bool {
+    matches!(error, BackendError::Io(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded))
 }
 
 impl<B: StorageBackend> StorageBackend for RetryingBackend<B> {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.inner.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.inner.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.retry_while_full(|| self.inner.set_len(len))
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.inner.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.retry_while_full(|| self.inner.write(offset, data))
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.inner.close()
     }
 
@@ -188,7 +188,10 @@ impl<B: StorageBackend> StorageBackend for RetryingBackend<B> {
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
-    use redb::{Database, ReadableDatabase as _, TableDefinition, backends::InMemoryBackend};
+    use redb::{
+        Database, ReadableDatabase as _, ReadableTable as _, TableDefinition,
+        backends::InMemoryBackend,
+    };
 
     use super::*;
 
@@ -202,25 +205,25 @@ mod tests {
     }
 
     impl StorageBackend for Small {
-        fn len(&self) -> io::Result<u64> {
+        fn len(&self) -> Result<u64, BackendError> {
             self.memory.len()
         }
 
-        fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
             self.memory.read(offset, out)
         }
 
-        fn set_len(&self, len: u64) -> io::Result<()> {
+        fn set_len(&self, len: u64) -> Result<(), BackendError> {
             self.memory.set_len(len)
         }
 
-        fn sync_data(&self) -> io::Result<()> {
+        fn sync_data(&self) -> Result<(), BackendError> {
             self.memory.sync_data()
         }
 
-        fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
             if self.is_full.load(Ordering::SeqCst) {
-                return Err(ErrorKind::StorageFull.into());
+                return Err(BackendError::Io(ErrorKind::StorageFull.into()));
             }
             self.memory.write(offset, data)
         }

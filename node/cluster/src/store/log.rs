@@ -205,12 +205,12 @@ fn write_one(transaction: &WriteTransaction, write: &LogWrite) -> Result<(), red
         }
         LogWrite::Truncate(first) => {
             let mut table = transaction.open_table(LOG)?;
-            table.retain_in::<u64, _>(*first.., |_, _| false)?;
+            table.retain_in(*first.., |_, _| false)?;
             Ok(())
         }
         LogWrite::Purge(last) => {
             let mut table = transaction.open_table(LOG)?;
-            table.retain_in::<u64, _>(..=*last, |_, _| false)?;
+            table.retain_in(..=*last, |_, _| false)?;
             Ok(())
         }
         LogWrite::Set(mark, bytes) => {

@@ -12,7 +12,7 @@ use pgcapture_engine::{
     formats,
     lsn::{Lsn, PgTime},
 };
-use redb::Database;
+use redb::{Database, ReadableTable as _};
 
 use super::{
     format::{StateV1, StateV2, StateV4},

@@ -74,7 +74,7 @@ pub enum Purpose {
 pub fn purpose(chain: &[CertificateDer<'_>], ca_roots: &RootCertStore) -> Option<Purpose> {
     let (end, between) = chain.split_first()?;
     let parsed = ParsedCertificate::try_from(end).ok()?;
-    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+    let algorithms = pgcapture_actors::crypto::provider().signature_verification_algorithms;
     let verified = verify_server_cert_signed_by_trust_anchor(
         &parsed,
         ca_roots,

@@ -13,7 +13,7 @@ use pgcapture_actors::{
     supervise::{Task, TaskKind, spawn},
 };
 use pgcapture_cli::Failure;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio_util::sync::CancellationToken;
 
 /// The shop's schema on a user-supplied server.

@@ -175,18 +175,20 @@ impl Recorder for NodeRecorder {
     fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        self.values
-            .get_or_create_counter(key, |value| Counter::from_arc(Arc::clone(value)))
+        self.values.get_or_create_counter(key, |value| {
+            Counter::from_arc(Arc::<AtomicU64>::clone(value))
+        })
     }
 
     fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
         self.values
-            .get_or_create_gauge(key, |value| Gauge::from_arc(Arc::clone(value)))
+            .get_or_create_gauge(key, |value| Gauge::from_arc(Arc::<AtomicU64>::clone(value)))
     }
 
     fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
-        self.values
-            .get_or_create_histogram(key, |series| Histogram::from_arc(Arc::clone(series)))
+        self.values.get_or_create_histogram(key, |series| {
+            Histogram::from_arc(Arc::<HistogramSeries>::clone(series))
+        })
     }
 }
 

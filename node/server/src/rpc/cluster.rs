@@ -107,7 +107,7 @@ impl ClusterService {
             Ok(hash) => NodeHash {
                 node,
                 applied_index: hash.applied,
-                hash: hash.sum.iter().map(|byte| format!("{byte:02x}")).collect(),
+                hash: hex::encode(hash.sum),
                 error: String::new(),
             },
             Err(error) => NodeHash {

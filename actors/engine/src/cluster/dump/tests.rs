@@ -334,7 +334,7 @@ fn actions_invalid_for_the_dump_state_are_rejected() {
         let removal = apply(&mut state, DumpCommand::Remove { id });
         assert_eq!(
             removal.is_ok(),
-            to.map_or(from, |to| to) != Active && to != Some(Paused)
+            to.unwrap_or(from) != Active && to != Some(Paused)
         );
     }
     let unknown = act(&mut shop(), DumpId(5), Pause).unwrap_err();

@@ -229,16 +229,18 @@ impl End<'_> {
     /// Returns the OIDs of the relations whose definition the transaction may have changed. 0 means
     /// all relations.
     pub(super) fn invalidated(&self) -> impl Iterator<Item = u32> {
-        let all = self.invalidations.chunks_exact(INVALIDATION_BYTES);
-        all.filter(|message| message.first() == Some(&OF_RELATION))
+        let (all, _) = self.invalidations.as_chunks::<INVALIDATION_BYTES>();
+        all.iter()
+            .filter(|message| message.first() == Some(&OF_RELATION))
             .filter_map(|message| words(message).nth(2))
     }
 
     /// Returns the hashed keys of the catalog rows that the transaction wrote. See [`oid_hash`].
     pub(super) fn invalidated_keys(&self) -> impl Iterator<Item = u32> {
-        let all = self.invalidations.chunks_exact(INVALIDATION_BYTES);
+        let (all, _) = self.invalidations.as_chunks::<INVALIDATION_BYTES>();
         // The first byte is the ID of a catalog cache unless it is negative.
-        all.filter(|message| message.first().is_some_and(|id| id.cast_signed() >= 0))
+        all.iter()
+            .filter(|message| message.first().is_some_and(|id| id.cast_signed() >= 0))
             .filter_map(|message| words(message).nth(2))
     }
 }

@@ -104,7 +104,7 @@ impl Crashing {
         let order = Ordering::SeqCst;
         let left = self
             .steps_left
-            .fetch_update(order, order, |it| it.checked_sub(1));
+            .try_update(order, order, |it| it.checked_sub(1));
         left.map(drop)
             .map_err(|_| SinkError::new(&sink::UNAVAILABLE, "crashed"))
     }

@@ -114,7 +114,7 @@ fn private_ca(host: &str) -> (String, TlsAcceptor) {
     let key = KeyPair::generate().unwrap();
     let params = CertificateParams::new([host.to_owned()]).unwrap();
     let chain = vec![params.signed_by(&key, &ca).unwrap().der().clone()];
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crate::http::tls_provider();
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -3,10 +3,10 @@
 
 use std::{fmt::Display, fs, os::unix::fs::MetadataExt as _, path::Path, sync::Arc};
 
-use pkcs8::EncryptedPrivateKeyInfo;
+use pkcs8::EncryptedPrivateKeyInfoRef;
 use rustls::{
     ClientConfig, SupportedProtocolVersion,
-    crypto::{CryptoProvider, ring},
+    crypto::CryptoProvider,
     pki_types::{
         CertificateDer, CertificateRevocationListDer, PrivateKeyDer, PrivatePkcs8KeyDer,
         pem::PemObject,
@@ -32,7 +32,7 @@ const ENCRYPTED: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----";
 
 /// Builds the configuration, reading the files that the connection string names.
 pub(super) fn client_config(options: &TlsOptions) -> Result<ClientConfig, String> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(crate::crypto::provider());
     let verifier = verifier(options, &provider)?;
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&versions(options))
@@ -172,7 +172,7 @@ fn decrypt_key(pem: &str, password: Option<&Secret>) -> Result<PrivateKeyDer<'st
     };
     let (_, document) =
         pkcs8::SecretDocument::from_pem(pem).map_err(|error| format!("invalid key: {error}"))?;
-    let key = EncryptedPrivateKeyInfo::try_from(document.as_bytes());
+    let key = EncryptedPrivateKeyInfoRef::try_from(document.as_bytes());
     let key = key.map_err(|error| format!("invalid encrypted key: {error}"))?;
     let opened = key.decrypt(password.expose());
     let opened = opened.map_err(|_| "sslpassword does not decrypt the key".to_owned())?;

@@ -232,7 +232,7 @@ fn alt_name_matches(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> 
 mod tests {
     use std::{path::Path, time::Duration};
 
-    use rustls::{crypto::ring, pki_types::pem::PemObject as _};
+    use rustls::pki_types::pem::PemObject as _;
 
     use super::*;
 
@@ -253,7 +253,7 @@ mod tests {
             revoked: Vec::new(),
             checks_name: true,
         };
-        let verifier = Verifier::trusting(trust, &Arc::new(ring::default_provider())).unwrap();
+        let verifier = Verifier::trusting(trust, &Arc::new(crate::crypto::provider())).unwrap();
         let now = UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 365 * 86_400));
         let (server, intermediates) = chain.split_first().unwrap();
         let name = ServerName::try_from("db.example.com").unwrap();

@@ -5,14 +5,15 @@ use std::fmt::Debug;
 use openraft::{
     entry::RaftEntry as _,
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
-        TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+        TransferLeaderResponse, VoteResponse,
     },
 };
 use pgcapture_engine::{cluster::PROTOCOL_SERVER_HISTORY, formats};
 
 use super::{Written, assert_same, id, membership, requests};
 use crate::raft::{
+    messages::{AppendResponse, CandidateRequest},
     types::{Entry, LogId, SnapshotMeta, StoredMembership, Types, Vote},
     wire::{self, WireMessage},
 };
@@ -59,7 +60,6 @@ impl EncodedMessages {
             leader_commit: None,
         };
         self.add("append:empty", &first);
-        type AppendResponse = AppendEntriesResponse<Types>;
         self.add("appended", &AppendResponse::Success);
         self.add(
             "appended:partly",
@@ -74,9 +74,13 @@ impl EncodedMessages {
     }
 
     fn add_votes(&mut self) {
-        let mut request = VoteRequest::<Types>::new(Vote::new(8, 2), Some(id(300)));
+        let mut request = CandidateRequest {
+            vote: Vote::new(8, 2),
+            last_log_id: Some(id(300)),
+            is_transfer: false,
+        };
         self.add("vote", &request);
-        request.leadership_transfer = true;
+        request.is_transfer = true;
         request.last_log_id = None;
         self.add("vote:transfer", &request);
         let response = VoteResponse::<Types>::new(Vote::new(8, 2), Some(id(300)), true);

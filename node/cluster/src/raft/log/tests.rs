@@ -1,7 +1,6 @@
 //! Tests of the Raft log storage: openraft's storage test suite, group commit and disk failures.
 
 use openraft::{
-    entry::RaftEntry as _,
     impls::leader_id_adv::LeaderId,
     storage::RaftLogStorageExt as _,
     testing::log::{StoreBuilder, Suite},

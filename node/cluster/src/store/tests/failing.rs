@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 use super::*;
 
@@ -23,28 +23,28 @@ struct Backend {
 }
 
 impl StorageBackend for Backend {
-    fn len(&self) -> Result<u64, io::Error> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.file.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> Result<(), io::Error> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.disk.resizes.fetch_add(1, Ordering::SeqCst);
         self.file.set_len(len)
     }
 
-    fn sync_data(&self) -> Result<(), io::Error> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         if self.disk.is_failing.swap(false, Ordering::SeqCst) {
-            return Err(io::Error::other("the disk is on fire"));
+            return Err(io::Error::other("the disk is on fire").into());
         }
         self.disk.syncs.fetch_add(1, Ordering::SeqCst);
         self.file.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.file.write(offset, data)
     }
 }
@@ -61,7 +61,7 @@ impl Store {
             .open(directory.join("node.redb"))
             .unwrap();
         let backend = Backend {
-            file: FileBackend::new(file).unwrap(),
+            file: FileBackend::new(file),
             disk: Arc::clone(disk),
         };
         Self::open_on(backend, directory, lock).unwrap()

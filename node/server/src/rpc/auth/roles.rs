@@ -348,7 +348,7 @@ fn parse(text: &str, now: i64) -> anyhow::Result<(BTreeMap<String, Permissions>,
 /// Parses an expiry time. A date without a time expires at the end of that day in UTC.
 fn parse_expiry(text: &str) -> anyhow::Result<i64> {
     if let Ok(day) = text.parse::<jiff::civil::Date>() {
-        let next = day.tomorrow()?.to_zoned(jiff::tz::TimeZone::UTC)?;
+        let next = day.tomorrow()?.to_zoned_datetime(jiff::tz::TimeZone::UTC)?;
         return Ok(next.timestamp().as_second());
     }
     let time = text.parse::<jiff::Timestamp>();

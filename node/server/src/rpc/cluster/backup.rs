@@ -69,7 +69,7 @@ fn summary(backup: &Backup, bytes: &[u8]) -> BackupSummary {
         taken_at: header.taken_at.unix_micros(),
         index: header.index,
         size_bytes: bytes.len() as u64,
-        sha256: format!("{:x}", Sha256::digest(bytes)),
+        sha256: hex::encode(Sha256::digest(bytes)),
         source_count: state.sources.len() as u64,
         subscription_count: backup.replicated.cursors.iter().len() as u64,
         replica_count: (state.followers.len() + state.replicas.len()) as u64,

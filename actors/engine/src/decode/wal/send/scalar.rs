@@ -154,7 +154,9 @@ fn tsvector(mut value: Fields<'_>, out: &mut Vec<u8>) -> Option<()> {
 }
 
 fn tsquery(mut value: Fields<'_>, out: &mut Vec<u8>) -> Option<()> {
-    let items = value.list(QUERY_ITEM_BYTES)?.chunks_exact(QUERY_ITEM_BYTES);
+    let (items, _) = value
+        .list(QUERY_ITEM_BYTES)?
+        .as_chunks::<QUERY_ITEM_BYTES>();
     out.put_u32(items.len() as u32);
     for item in items {
         match *item {
