@@ -8,9 +8,9 @@ install_console_tools() {
         (apt_install chromium-headless-shell fonts-dejavu-core) ||
             say "Chromium's headless shell is unavailable: the console tests use chromium, or are skipped"
     fi
-    # ESLint needs a newer Node.js than Debian has.
-    if ! command -v npm >/dev/null || [[ $(node --version) < v20.19 ]]; then
-        if [[ ! -x $directory/bin/node ]]; then conda_install "$directory" nodejs=22; fi
+    # The version is that of `engines` in node/console/package.json.
+    if ! command -v npm >/dev/null || [[ $(node --version) < v26 ]]; then
+        if [[ ! -x $directory/bin/node ]]; then conda_install "$directory" nodejs=26; fi
         export PATH=$directory/bin:$PATH
     fi
 }

@@ -22,14 +22,14 @@ check_scripts() {
 
 # Lints and type-checks the Python files. The example consumer is checked against the generated protobuf types.
 check_python() {
-    local example=client/examples/python place=$target/quickstart/python others
+    local example=client/examples/python place=$target/quickstart/python version=--target-version=py${python_needed/./} others
     python3 -m venv "$place"
     "$place/bin/pip" install -q --disable-pip-version-check -r "$example/requirements.txt" \
-        mypy==2.5.0 ruff==0.17.8 sqlfluff==4.5.0 types-grpcio==1.85.0.20261028 types-protobuf==7.37.0.20261218
+        mypy==2.5.0 ruff==0.17.8 sqlfluff==4.6.1 types-grpcio==1.86.1.20261226 types-protobuf==7.37.0.20261227
     mkdir -p "$place/contract"
     "$place/bin/python" -m grpc_tools.protoc -I proto/proto \
         --python_out="$place/contract" --pyi_out="$place/contract" --grpc_python_out="$place/contract" pgcapture.proto
-    "$place/bin/ruff" check --no-cache --config "src = ['$place/contract']" "$example"
+    "$place/bin/ruff" check --no-cache "$version" --config "src = ['$place/contract']" "$example"
     # Ignore errors in the generated code, which has no type annotations for services.
     printf '[mypy]\n[mypy-pgcapture_pb2,pgcapture_pb2_grpc]\nignore_errors = True\n' >"$place/mypy.ini"
     MYPYPATH=$place/contract "$place/bin/mypy" --config-file "$place/mypy.ini" --cache-dir "$place/cache" \
@@ -37,7 +37,7 @@ check_python() {
     mapfile -t others < <(
         source_files '*.py' | grep -v -e "^$example/" -e ^client/python/ -e '^deploy/tests/\(operations\|console\)/'
     )
-    "$place/bin/ruff" check --no-cache "${others[@]}"
+    "$place/bin/ruff" check --no-cache "$version" "${others[@]}"
     "$place/bin/mypy" --cache-dir "$place/cache" --strict --python-executable "${PGCAPTURE_SINK_PYTHON:-python3}" \
         "${others[@]}"
 }
@@ -99,9 +99,9 @@ check_go() {
 check_other_languages() {
     local file
     while read -r file; do
-        cc -fsyntax-only -Wall -Wextra -Werror "$file"
+        cc -std=c23 -fsyntax-only -Wall -Wextra -Werror "$file"
     done < <(source_files '*.c')
     while read -r file; do
-        javac -Xlint:all -Werror -proc:none -sourcepath "$(dirname "$file")" -d "$target/quickstart/java" "$file"
+        javac --release 25 -Xlint:all -Werror -proc:none -sourcepath "$(dirname "$file")" -d "$target/quickstart/java" "$file"
     done < <(source_files '*.java')
 }

@@ -4,8 +4,6 @@ Each process runs a group of tests one after another, so its tests share Pulsar 
 test-groups.txt defines the groups. Exits with 1 if a test fails, or if a process exits before its last test.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

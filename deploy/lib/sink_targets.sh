@@ -28,7 +28,7 @@ install_sink_benchmarks() {
 }
 
 install_kafka_and_python() {
-    local python=$sink_cache/sink-python kafka
+    local python=$sink_cache/sink-python-$python_needed kafka
     kafka=$sink_cache/kafka-$(cksum <deploy/harness/kafka/pom.xml | cut -d' ' -f1)
     # Use subshells, so that `fail` does not exit the whole script.
     if (install_sink_python "$python"); then
@@ -45,7 +45,8 @@ install_kafka_and_python() {
 
 # install_sink_python DIRECTORY
 install_sink_python() {
-    python3 -m venv "$1" &&
+    use_python &&
+        python3 -m venv "$1" &&
         "$1/bin/pip" install -q --disable-pip-version-check -r deploy/harness/python/requirements.txt
 }
 

@@ -8,8 +8,6 @@ quickstart_test=quickstart_shows_changes_to_a_new_user
 
 install_test_tools() {
     local packages=()
-    # Debian ships pip and venv as separate packages.
-    has_python || packages+=(python3 python3-pip python3-venv)
     command -v protoc >/dev/null || packages+=(protobuf-compiler libprotobuf-dev)
     command -v shellcheck >/dev/null || packages+=(shellcheck)
     PATH=$PATH:/usr/sbin command -v pgbouncer >/dev/null || packages+=(pgbouncer)
@@ -18,9 +16,7 @@ install_test_tools() {
     # One test copies money between locales.
     if has_apt && [[ $(locale -a) != *de_DE.utf8* ]]; then packages+=(locales-all); fi
     if ((${#packages[@]} > 0)); then apt_install "${packages[@]}"; fi
-    has_python ||
-        fail 1 "$(command -v python3) cannot create virtual environments" \
-            "install pip and venv for it, or put another python3 first on PATH"
+    use_python
     install_pglogical
     has_go || use_fetched_go
     if install_pulsar; then
@@ -60,15 +56,11 @@ has_go() {
     command -v go >/dev/null && [[ $(go env GOVERSION) > go1.20 ]]
 }
 
-# Uses Go from conda-forge, because the distribution's Go may be too old.
+# Uses Go from conda-forge, because the distribution's Go may be too old to download a toolchain.
 use_fetched_go() {
     local directory=$target/quickstart/go
-    if [[ ! -x $directory/bin/go ]]; then conda_install "$directory" go-nocgo=1.26; fi
+    if [[ ! -x $directory/bin/go ]]; then conda_install "$directory" go-nocgo; fi
     export PATH=$directory/bin:$PATH
-}
-
-has_python() {
-    python3 -c 'import ensurepip, pip' 2>/dev/null
 }
 
 # ended: the EXIT trap. Stops the jobs, reports a failed step and removes temporary directories.
@@ -293,7 +285,7 @@ run_tests() {
     build_job=$job
     if $fast; then
         left_out=(--skip quickstart_)
-        command -v python3 >/dev/null || apt_install python3
+        use_python
     else
         download_and_lint_steps
         start_job background_lint_steps >"$logs/linters" 2>&1

@@ -202,7 +202,7 @@ class Source(Database):
             "replica", "add", f"{self.name}_itself", f"--source={self.name}", "--kind=source", "--url", url or self.url
         )
 
-    def add_sink(self, name: str, target: "Webhook", *flags: str) -> None:
+    def add_sink(self, name: str, target: Webhook, *flags: str) -> None:
         secret = f"--secret=file:{self._cluster.directory}/webhook.secret"
         self._cluster.run("sink", "add", name, f"--source={self.name}", f"--to={target.url}", secret, *flags)
 

@@ -10,12 +10,10 @@ import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from servers import ROOT
 
-T = TypeVar("T")
 Command = Sequence[str | Path]
 
 # Lower it while you debug a failing test.
@@ -73,13 +71,13 @@ def small_disk(path: Path) -> Iterator[None]:
         run("umount", "--lazy", path)
 
 
-def eventually(check: Callable[[], T]) -> T:
+def eventually[T](check: Callable[[], T]) -> T:
     """Repeats `check` until it raises no assertion or connection error. Raises the last error at the timeout."""
     deadline = time.monotonic() + WAIT_SECONDS
     while True:
         try:
             return check()
-        except (AssertionError, OSError):
+        except AssertionError, OSError:
             if time.monotonic() > deadline:
                 raise
         time.sleep(0.2)

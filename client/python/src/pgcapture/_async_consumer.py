@@ -3,20 +3,20 @@
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Generic, Self, Unpack, overload
+from typing import Any, Self, Unpack, overload
 
 from ._client import Client
 from ._options import OptionArguments, Options
 from ._subscription import Subscription
-from .events import Event, Row
+from .events import Event
 
 
-class AsyncConsumer(Generic[Row]):
+class AsyncConsumer[Row]:
     """Like `Consumer`, for `async with` and `async for`. It receives and decodes on a thread of its own."""
 
     @overload
     def __init__(
-        self: "AsyncConsumer[dict[str, Any]]",
+        self: AsyncConsumer[dict[str, Any]],
         client: Client,
         uri: str,
         *,

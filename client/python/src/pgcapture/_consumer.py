@@ -1,15 +1,15 @@
 """The blocking consumer."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Generic, Self, Unpack, overload
+from typing import Any, Self, Unpack, overload
 
 from ._client import Client
 from ._options import OptionArguments, Options
 from ._subscription import Subscription
-from .events import Event, Row
+from .events import Event
 
 
-class Consumer(Generic[Row]):
+class Consumer[Row]:
     """Reads the subscription `uri` (STREAM/NAME) in order, and reconnects after an interruption.
 
     `tables` lists names or patterns, or maps each table's name to a dataclass or `dict`. An event counts as handled
@@ -18,7 +18,7 @@ class Consumer(Generic[Row]):
 
     @overload
     def __init__(
-        self: "Consumer[dict[str, Any]]",
+        self: Consumer[dict[str, Any]],
         client: Client,
         uri: str,
         *,

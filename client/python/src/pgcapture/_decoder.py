@@ -144,11 +144,11 @@ def _change_events(
     """Is a generator, so that an error is raised only after the events of all earlier changes."""
     name = repeat(table.name)
     if operation == _INSERT:
-        yield from map(Insert, name, table.new_rows(group), versions, times)
+        yield from map(Insert, name, table.new_rows(group), versions, times, strict=False)
     elif operation == _UPDATE:
-        yield from map(Update, name, table.new_rows(group), table.old_rows(group), versions, times)
+        yield from map(Update, name, table.new_rows(group), table.old_rows(group), versions, times, strict=False)
     elif operation == _DELETE:
-        yield from map(Delete, name, table.old_rows(group), versions, times)
+        yield from map(Delete, name, table.old_rows(group), versions, times, strict=False)
     else:
         raise _unknown_operation(table, operation)
 

@@ -2,16 +2,14 @@
 
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any
 
-Row = TypeVar("Row")
-
-Version: TypeAlias = tuple[int, int]
+type Version = tuple[int, int]
 """The commit LSN and the position in the transaction. A later state of a row has a higher version."""
 
 
 @dataclass(slots=True)
-class Insert(Generic[Row]):
+class Insert[Row]:
     table: str
     new: Row
     version: Version = field(default=(0, 0), compare=False)
@@ -19,7 +17,7 @@ class Insert(Generic[Row]):
 
 
 @dataclass(slots=True)
-class Update(Generic[Row]):
+class Update[Row]:
     """`old` has the former key if the key changed, or the non-NULL columns under REPLICA IDENTITY FULL."""
 
     table: str
@@ -47,7 +45,7 @@ class Truncate:
 
 
 @dataclass(slots=True)
-class DumpRow(Generic[Row]):
+class DumpRow[Row]:
     """An existing row. Upsert it by its key."""
 
     table: str
@@ -95,4 +93,4 @@ class Gap:
     undone_transactions: int | None
 
 
-Event: TypeAlias = Insert[Row] | Update[Row] | Delete | Truncate | DumpRow[Row] | DumpBegin | DumpEnd | TableStale | Gap
+type Event[Row] = Insert[Row] | Update[Row] | Delete | Truncate | DumpRow[Row] | DumpBegin | DumpEnd | TableStale | Gap

@@ -16,7 +16,7 @@ def _codec(build: Callable[[Sequence[float]], object], header_bytes: int = 0) ->
 
 
 def _points(numbers: Sequence[float]) -> tuple[Point, ...]:
-    return tuple(map(Point, numbers[::2], numbers[1::2]))
+    return tuple(map(Point, numbers[::2], numbers[1::2], strict=True))
 
 
 _PATH_POINTS = _codec(_points, header_bytes=5)

@@ -42,7 +42,7 @@ _JSONB = json.JSONDecoder(parse_float=Decimal)
 def _json(text: str, decoder: json.JSONDecoder = _JSON) -> object:
     try:
         document = decoder.decode(text)
-    except (ValueError, RecursionError, InvalidOperation):
+    except ValueError, RecursionError, InvalidOperation:
         # A duplicate key, or a number or a nesting depth beyond Python's limits.
         return Unrepresentable(text)
     return JSON_NULL if document is None else document
