@@ -20,10 +20,11 @@ use serde_json::{Value, json};
 /// Returns the path of an example that cargo built together with this test.
 fn example(name: &str) -> PathBuf {
     let test = env::current_exe().unwrap();
-    let program = test.ancestors().nth(2).unwrap().join("examples").join(name);
+    // Cargo does not specify how deep below the profile's directory it puts a test.
+    let mut candidates = test.ancestors().map(|it| it.join("examples").join(name));
+    let program = candidates.find(|it| it.is_file());
     let build = "cargo build --workspace --bins --examples";
-    assert!(program.exists(), "{name} is not built: {build}");
-    program
+    program.unwrap_or_else(|| panic!("{name} is not built: {build}"))
 }
 
 fn harness(words: &str) -> Command {
