@@ -67,7 +67,7 @@ CREATE TEMP TABLE users (a int NOT NULL, b int DEFAULT 4);
 CREATE TABLE alike (LIKE users INCLUDING DEFAULTS, PRIMARY KEY (a));
 CREATE STATISTICS of_temporary ON a, b FROM users;
 DROP STATISTICS of_temporary;
-GRANT SELECT ON TABLE users TO PUBLIC;
+GRANT SELECT ON TABLE users TO public;
 ALTER TABLE users ADD c int;
 DROP TABLE users, staged;
 -- ====
@@ -111,7 +111,7 @@ CREATE DOMAIN amount AS int;
 CREATE TABLE amounts (id int PRIMARY KEY, a amount, v int);
 ALTER TABLE amounts REPLICA IDENTITY FULL;
 INSERT INTO amounts VALUES (1, -1, 0), (2, -2, 0);
-ALTER DOMAIN amount ADD CONSTRAINT positive CHECK (VALUE > 0) NOT VALID;
+ALTER DOMAIN amount ADD CONSTRAINT positive CHECK (value > 0) NOT VALID;
 UPDATE amounts SET v = 1;
 DELETE FROM amounts WHERE id = 2;
 -- ====
