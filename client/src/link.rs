@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::Stream as _;
 use pgcapture_proto::{
     pgcapture::{CaptureInit, CaptureRequest, capture_request::Type},
-    status::NODE_KEY,
+    status::{NODE_KEY, reason_for_failure},
 };
 use tokio_util::sync::PollSender;
 use tonic::{Streaming, codegen::http::uri::PathAndQuery, transport::Endpoint};
@@ -134,7 +134,9 @@ impl Link {
             }
             let bytes = match ready!(std::pin::Pin::new(&mut self.incoming).poll_next(cx)) {
                 None => return Poll::Ready(Ok(None)),
-                Some(response) => response?,
+                Some(response) => {
+                    response.map_err(|error| reason_for_failure(&mut self.incoming, error))?
+                }
             };
             let parsed = wire::parse(&bytes)?;
             if let Body::Batch(batch) = parsed.body {

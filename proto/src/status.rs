@@ -5,12 +5,13 @@
 //! INTERNAL.
 
 mod shorten;
+mod truncation;
 
 use std::fmt::Display;
 
 use tonic::{Code, Status, metadata::MetadataValue};
 
-pub use self::shorten::shorten_words;
+pub use self::{shorten::shorten_words, truncation::reason_for_failure};
 
 /// The sizes of a message's two parts on the wire. gRPC's C library limits all headers together to
 /// 8 KiB, and replaces a larger status with a transport error.

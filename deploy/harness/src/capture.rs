@@ -2,9 +2,12 @@
 //! and when.
 
 use anyhow::{Context as _, Result, ensure};
-use pgcapture_proto::pgcapture::{
-    CaptureAck, CaptureInit, CaptureMessage, CaptureRequest, Checkpoint, capture_request::Type,
-    db_log_gateway_client::DbLogGatewayClient,
+use pgcapture_proto::{
+    pgcapture::{
+        CaptureAck, CaptureInit, CaptureMessage, CaptureRequest, Checkpoint, capture_request::Type,
+        db_log_gateway_client::DbLogGatewayClient,
+    },
+    status::reason_for_failure,
 };
 use prost_types::{Struct, Value};
 use tokio::{sync::mpsc, time::timeout};
@@ -88,7 +91,8 @@ impl Capture {
     ///
     /// Returns the final status when the stream ends. A normal end has [`Code::Ok`].
     pub async fn try_next(&mut self) -> Result<CaptureMessage, Status> {
-        let message = self.stream.message().await?;
+        let message = self.stream.message().await;
+        let message = message.map_err(|error| reason_for_failure(&mut self.stream, error))?;
         message.ok_or_else(|| Status::ok("the stream has ended"))
     }
 

@@ -18,7 +18,7 @@ use std::{
 use clap::Args;
 use pgcapture_engine::{apply::effects::stale_message, codes};
 use pgcapture_proto::pgcapture::{CaptureInit, CaptureMessage, CaptureRequest, capture_request};
-use pgcapture_proto::status::CODE_KEY;
+use pgcapture_proto::status::{CODE_KEY, reason_for_failure};
 use prost_types::{ListValue, Struct, Value, value::Kind};
 
 use tonic::{Code, Status};
@@ -208,7 +208,9 @@ async fn follow(
     let opened = client.capture(requests).await.map_err(stream_failure)?;
     let mut messages = opened.into_inner();
     while state.remaining > 0 {
-        let Some(message) = messages.message().await.map_err(stream_failure)? else {
+        let received = messages.message().await;
+        let received = received.map_err(|error| reason_for_failure(&mut messages, error));
+        let Some(message) = received.map_err(stream_failure)? else {
             return check_stream_end(args);
         };
 
