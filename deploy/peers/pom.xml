@@ -18,6 +18,12 @@
       <artifactId>debezium-connector-postgres</artifactId>
       <version>${debezium}</version>
     </dependency>
+    <!-- Kafka asks for slf4j-api 1.7, which would not find the logger below. -->
+    <dependency>
+      <groupId>org.slf4j</groupId>
+      <artifactId>slf4j-api</artifactId>
+      <version>2.0.20</version>
+    </dependency>
     <dependency>
       <groupId>org.slf4j</groupId>
       <artifactId>slf4j-simple</artifactId>
