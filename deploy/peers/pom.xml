@@ -5,7 +5,7 @@
   <artifactId>debezium-peer</artifactId>
   <version>0</version>
   <properties>
-    <debezium>3.6.3.Final</debezium>
+    <debezium>3.8.0.Final</debezium>
   </properties>
   <dependencies>
     <dependency>

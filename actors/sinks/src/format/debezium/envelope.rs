@@ -9,7 +9,7 @@ use super::jackson::{self, quoted};
 use crate::format::output::Output;
 
 /// The release of Debezium whose format this is. Consumers find it in `source.version`.
-pub(super) const DEBEZIUM_VERSION: &str = "3.6.3.Final";
+pub(super) const DEBEZIUM_VERSION: &str = "3.8.0.Final";
 
 /// The schemas of the fields `source` and `transaction`.
 macro_rules! source_fields {

@@ -4,9 +4,9 @@ use pgcapture_values::calendar::{DAY_MICROS, UNIX_TO_POSTGRES_DAYS, date_from_da
 
 use super::{jackson, problem::Problem};
 
-/// Debezium's microseconds for the infinite timestamps, which come from the JDBC driver.
-const INFINITY_MICROS: i64 = 9_223_372_036_825_200_000;
-const MINUS_INFINITY_MICROS: i64 = -9_223_372_036_832_400_000;
+/// Debezium's milliseconds for the infinite timestamps, which come from the JDBC driver.
+const INFINITY_MILLIS: i64 = 9_223_372_036_825_200_000;
+const MINUS_INFINITY_MILLIS: i64 = -9_223_372_036_832_400_000;
 
 /// Debezium's month of 30.4375 days.
 const MONTH_MICROS: i64 = 2_629_800_000_000;
@@ -39,21 +39,23 @@ pub(super) fn date(days: i32) -> i64 {
 /// date has these numbers, so keys stay distinct.
 pub(super) fn key_date(days: i32) -> i64 {
     match days {
-        i32::MAX => -2_147_472_692,
+        i32::MAX => 2_146_033_979,
         i32::MIN => -2_147_472_691,
         _ => date(days),
     }
 }
 
-/// Returns the microseconds since 1970.
-pub(super) fn timestamp(micros: i64) -> Result<i64, Problem> {
-    match micros {
-        i64::MAX => Ok(INFINITY_MICROS),
-        i64::MIN => Ok(MINUS_INFINITY_MICROS),
-        _ => micros
-            .checked_add(UNIX_TO_POSTGRES_DAYS * DAY_MICROS)
-            .filter(|micros| *micros < INFINITY_MICROS)
-            .ok_or(Problem::OutOfRange),
+/// Returns the time since 1970. No finite timestamp gets the number of an infinite one.
+pub(super) fn timestamp(micros: i64, unit: Unit) -> Result<i64, Problem> {
+    match (micros, unit) {
+        (i64::MAX, Unit::Millis) => Ok(INFINITY_MILLIS),
+        (i64::MIN, Unit::Millis) => Ok(MINUS_INFINITY_MILLIS),
+        (i64::MAX | i64::MIN, Unit::Micros) => Ok(micros),
+        _ => {
+            let since_1970 = micros.checked_add(UNIX_TO_POSTGRES_DAYS * DAY_MICROS);
+            let finite = since_1970.filter(|micros| *micros < i64::MAX);
+            unit.convert(finite.ok_or(Problem::OutOfRange)?)
+        }
     }
 }
 

@@ -209,7 +209,7 @@ fn binary(kind: FromBinary, is_key: bool, bytes: &[u8], out: &mut String) -> Res
         FromBinary::Date => jackson::integer(temporal::date(int32()?), out),
         FromBinary::Time(unit) => jackson::integer(unit.convert(int64()?)?, out),
         FromBinary::Timestamp(unit) => {
-            jackson::integer(unit.convert(temporal::timestamp(int64()?)?)?, out);
+            jackson::integer(temporal::timestamp(int64()?, unit)?, out);
         }
         FromBinary::ZonedTimestamp { decimals } => {
             temporal::zoned_timestamp(int64()?, decimals, out);
