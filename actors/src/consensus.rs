@@ -35,6 +35,16 @@ pub trait Consensus: Debug + Send + Sync {
         self.state()
     }
 
+    /// Waits until [`Self::state`] includes every change that any node committed before the call.
+    /// The default is for a state that is not replicated.
+    ///
+    /// # Errors
+    ///
+    /// [`ProposeError::Unavailable`] if no quorum responded in time.
+    async fn wait_until_current(&self) -> Result<(), ProposeError> {
+        Ok(())
+    }
+
     /// Watches this node's view of the current leader.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 

@@ -18,6 +18,8 @@ pub(crate) struct FakeConsensus {
     pub(crate) leadership: watch::Sender<Leadership>,
     /// If set, proposals and leadership confirmations fail with this error.
     pub(crate) rejection: Mutex<Option<fn() -> ProposeError>>,
+    /// Commands that are committed, but that this node applies only when it is asked to catch up.
+    pub(crate) unapplied: Mutex<Vec<Command>>,
 }
 
 impl FakeConsensus {
@@ -47,6 +49,12 @@ impl Consensus for FakeConsensus {
 
     fn state(&self) -> watch::Receiver<Arc<State>> {
         self.state.subscribe()
+    }
+
+    async fn wait_until_current(&self) -> Result<(), ProposeError> {
+        self.check_rejection()?;
+        self.apply(std::mem::take(&mut *self.unapplied.lock().unwrap()));
+        Ok(())
     }
 
     fn leadership(&self) -> watch::Receiver<Leadership> {

@@ -364,6 +364,10 @@ impl Consensus for RaftConsensus {
         self.inner.store.routes()
     }
 
+    async fn wait_until_current(&self) -> Result<(), ProposeError> {
+        self.catch_up().await
+    }
+
     fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.leadership.subscribe()
     }

@@ -29,7 +29,7 @@ use tonic::{
     metadata::{MetadataMap, MetadataValue},
 };
 
-use super::coded;
+use super::{auth::methods::is_operation, coded};
 
 /// Metadata key that marks a forwarded request.
 const FORWARDED_KEY: &str = "pgcapture-forwarded";
@@ -39,6 +39,9 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for another node's part of a list, so that an unreachable node does not block the list.
 const PART_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The longest wait for this node's cluster state to become current.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node name and that node's part of a list.
 pub(super) type Part<R> = (String, Result<R, Status>);
@@ -64,6 +67,21 @@ pub struct Target {
 impl Forward {
     pub(super) fn state(&self) -> Arc<State> {
         Arc::clone(&self.consensus.state().borrow())
+    }
+
+    /// Waits until this node's cluster state is current. Gives up after a short time, because a node
+    /// without a quorum or with a full disk must still respond.
+    pub(super) async fn catch_up(&self) {
+        let current = tokio::time::timeout(CATCH_UP_TIMEOUT, self.consensus.wait_until_current());
+        let reason = match current.await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("timed out after {CATCH_UP_TIMEOUT:?}"),
+        };
+        tracing::warn!(
+            reason,
+            "responding although this node's cluster state may be outdated"
+        );
     }
 
     /// Returns the owner of `source`, or `None` if this node should handle the request.
@@ -158,6 +176,10 @@ impl Forward {
         let message = request.get_ref().encode_to_vec();
         let call = self.send_encoded(target, method, request.metadata(), message);
         let (metadata, response, extensions) = call.await?.into_parts();
+        // The caller's next request to this node must see what this one has changed.
+        if is_operation(&unary::path(method)) {
+            self.catch_up().await;
+        }
         let response = R::decode(response).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::from_parts(metadata, response, extensions))
     }

@@ -360,6 +360,10 @@ impl ReplicasRpc for ReplicasService {
         request: Request<GetReplicaRequest>,
     ) -> Result<Response<Replica>, Status> {
         let name = &request.get_ref().name;
+        // A command that has added the replica through another node takes NOT_FOUND for a removal.
+        if self.followers.find(name).is_none() && self.replicas.get(name).is_err() {
+            self.forward.catch_up().await;
+        }
         let server = self.follower_owner(&request, name);
         let forwarded = self
             .forward

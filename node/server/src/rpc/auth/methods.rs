@@ -107,6 +107,12 @@ pub(in crate::rpc) fn is_listed(path: &str) -> bool {
     find(path).is_some()
 }
 
+/// Returns whether the method at `path` needs the role `operate`, as every change of the cluster's
+/// configuration does.
+pub(in crate::rpc) fn is_operation(path: &str) -> bool {
+    find(path) == Some(OPERATE)
+}
+
 fn find(path: &str) -> Option<Requirement> {
     let (service, method) = path
         .trim_start_matches('/')

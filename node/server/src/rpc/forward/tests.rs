@@ -1,15 +1,28 @@
 //! Tests of target selection, forwarded metadata, and errors for unreachable nodes.
 
+use std::convert::Infallible;
+
+use http_body::Frame;
+use http_body_util::StreamBody;
+use pgcapture_actors::{
+    consensus::ProposeError,
+    supervise::{Task, TaskKind, spawn},
+};
 use pgcapture_engine::cluster::SourceState;
 use pgcapture_proto::{
     admin::v1::{GetNodeRequest, Node},
     status::status,
 };
+use tokio::net::TcpListener;
+use tonic::{
+    service::Routes,
+    transport::{Server, server::TcpIncoming},
+};
 
 use super::*;
 use crate::{
-    rpc::auth::methods::is_listed,
-    testing::{FakeConsensus, add_node, refusing},
+    rpc::{auth::methods::is_listed, trailers},
+    testing::{FakeConsensus, add_node, add_source, refusing},
 };
 
 /// Builds node `n1` with a peer `n2` that refuses connections. `n2` owns `shop`, `n1` owns `audit`,
@@ -103,6 +116,68 @@ async fn a_rejection_from_the_target_node_is_returned_unchanged() {
     assert_eq!(unchanged.message(), rejected().message());
     let missing = target.map_unreachable(Status::not_found("unknown source"));
     assert_eq!(missing.code(), Code::NotFound);
+}
+
+/// Starts a node that responds to every call with an empty message.
+async fn accepting_node() -> (Target, Task<Result<(), tonic::transport::Error>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let respond = async || {
+        let frames = [
+            Frame::data(Bytes::from_static(&[0; 5])),
+            Frame::trailers(trailers(&Status::ok(""))),
+        ];
+        let body = StreamBody::new(futures_util::stream::iter(frames.map(Ok::<_, Infallible>)));
+        (
+            [("content-type", "application/grpc")],
+            axum::body::Body::new(body),
+        )
+    };
+    let routes = Routes::from(axum::Router::new().fallback(respond));
+    let serve = Server::builder()
+        .add_routes(routes)
+        .serve_with_incoming(TcpIncoming::from(listener));
+    let name = "n2".to_owned();
+    (
+        Target { name, address },
+        spawn(TaskKind::Server, "accepting", serve),
+    )
+}
+
+#[tokio::test]
+async fn a_node_applies_a_forwarded_change_before_it_responds() {
+    let consensus = Arc::new(FakeConsensus::default());
+    let added = add_source("shop", "postgres://db/shop");
+    consensus.unapplied.lock().unwrap().push(added);
+    let forward = Forward {
+        consensus: Arc::<FakeConsensus>::clone(&consensus),
+        ..forward()
+    };
+    let (target, _server) = accepting_node().await;
+    let is_applied_after = async |method| {
+        let request = Request::new(());
+        forward
+            .send::<_, ()>(&target, method, &request)
+            .await
+            .unwrap();
+        forward.state().sources.contains_key("shop")
+    };
+    assert!(
+        !is_applied_after("Admin/GetSource").await,
+        "a read needs no quorum"
+    );
+
+    let no_quorum = || ProposeError::Unavailable {
+        reason: String::new(),
+    };
+    *consensus.rejection.lock().unwrap() = Some(no_quorum);
+    assert!(
+        !is_applied_after("Upgrades/StartUpgrade").await,
+        "the operation succeeds even so"
+    );
+
+    *consensus.rejection.lock().unwrap() = None;
+    assert!(is_applied_after("Upgrades/StartUpgrade").await);
 }
 
 /// The compiler does not check these method names, and a call to a misspelled one would look like

@@ -13,13 +13,18 @@ use tonic::{
 
 use crate::rpc::auth::methods::is_listed;
 
-/// Calls a method of `pgcapture.admin.v1`, such as `Admin/GetSource`.
+/// Returns the path of a method of `pgcapture.admin.v1`, such as `Admin/GetSource`.
+pub(super) fn path(method: &str) -> String {
+    format!("/pgcapture.admin.v1.{method}")
+}
+
+/// Calls a method of `pgcapture.admin.v1`.
 pub(super) async fn call(
     channel: PeerChannel,
     method: &str,
     request: Request<Vec<u8>>,
 ) -> Result<Response<Bytes>, Status> {
-    let path = format!("/pgcapture.admin.v1.{method}");
+    let path = path(method);
     // A misspelled method would make the other node look like an older version.
     debug_assert!(is_listed(&path), "{path} is not a known method");
     let path = PathAndQuery::try_from(path).map_err(|error| Status::internal(error.to_string()))?;
