@@ -5,12 +5,13 @@ use std::{
     path::{Path, PathBuf},
     process::{ExitStatus, Stdio},
     sync::atomic::{AtomicU32, Ordering},
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::Signal;
 use serde_json::Value;
-use tokio::{process::Command, time::timeout};
+use tokio::{io::AsyncReadExt as _, process::Command, time::timeout};
 
 use crate::{
     folder::Folder,
@@ -178,15 +179,34 @@ pub struct CommandOutput {
 }
 
 impl CommandOutput {
-    /// Runs a command to completion, with a timeout.
-    pub async fn of(mut command: Command) -> Result<Self> {
-        let output = timeout(TIMEOUT, command.output()).await;
-        let output = output.with_context(|| format!("command timed out: {command:?}"))?;
-        let output = output.with_context(|| format!("start {command:?}"))?;
+    /// Runs a command to completion, with the default timeout.
+    pub async fn of(command: Command) -> Result<Self> {
+        Self::within(TIMEOUT, command).await
+    }
+
+    /// Runs a command to completion. After a timeout, the error has the command's progress messages.
+    pub async fn within(limit: Duration, mut command: Command) -> Result<Self> {
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let child = command.spawn();
+        let mut child = child.with_context(|| format!("start {command:?}"))?;
+        let pipes = child.stdout.take().zip(child.stderr.take());
+        let (mut out_pipe, mut error_pipe) = pipes.context("the command has no pipes")?;
+        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+        let ended = async {
+            tokio::try_join!(
+                child.wait(),
+                out_pipe.read_to_end(&mut stdout),
+                error_pipe.read_to_end(&mut stderr)
+            )
+        };
+        let ended = timeout(limit, ended).await;
+        let stderr = String::from_utf8_lossy(&stderr).into_owned();
+        let ended = ended.with_context(|| format!("command timed out: {command:?}\n{stderr}"))?;
+        let (status, ..) = ended.with_context(|| format!("run {command:?}"))?;
         Ok(Self {
-            exit: output.status.code(),
-            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+            exit: status.code(),
+            stdout: String::from_utf8_lossy(&stdout).into_owned(),
+            stderr,
         })
     }
 
