@@ -67,6 +67,9 @@ pub struct Options {
     /// Give that replica a login with `CREATEROLE` instead of a superuser. Needs PostgreSQL 15 or later.
     #[arg(long, requires = "partial_replica")]
     managed_replica: bool,
+    /// Let the node compare the schemas every second. Any warning of that check is a finding.
+    #[arg(long)]
+    schema_check: bool,
     /// Comma-separated kinds of statements to exclude.
     #[arg(long, value_delimiter = ',')]
     without: Vec<String>,
@@ -129,6 +132,7 @@ impl Experiment for Options {
                 deployment: &mut deployment,
                 report,
                 steps: Vec::new(),
+                checks_schema: self.schema_check,
             };
             let ended = match &script {
                 Some(steps) => Box::pin(round.replay(steps)).await,
@@ -174,6 +178,8 @@ struct Round<'a> {
     report: &'a mut Report,
     /// The steps executed so far.
     steps: Vec<Step>,
+    /// See [`Options::schema_check`].
+    checks_schema: bool,
 }
 
 impl Round<'_> {
@@ -279,6 +285,10 @@ impl Round<'_> {
     async fn reach(&mut self, milestone: Milestone) -> Result<()> {
         self.steps.push(Step::Reach(milestone));
         Box::pin(self.deployment.reach(milestone)).await?;
+        if self.checks_schema {
+            self.deployment.hasten_schema_check(milestone).await?;
+            self.deployment.check_no_schema_warning()?;
+        }
         let is_switchover = matches!(milestone, Milestone::Cutover | Milestone::Rollback);
         self.report.switchovers += u64::from(is_switchover);
         Ok(())

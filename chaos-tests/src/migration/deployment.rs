@@ -6,7 +6,7 @@
 use std::{fmt, fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use pgcapture_harness::{Node, SOURCE, Server, ServerSetup, TIMEOUT};
+use pgcapture_harness::{CommandOutput, Node, SOURCE, Server, ServerSetup, TIMEOUT};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -45,6 +45,17 @@ const DROPPED_DEFAULTS: &str = "SELECT format('ALTER TABLE ONLY %s ALTER %I DROP
 /// Initial delay before retrying a rejected switchover. A switchover is aborted if the node
 /// publishes a table concurrently.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A switchover replays the whole backlog of a round and then compares both databases, so its duration depends on the
+/// machine's load. It limits each of its own waits, and a stalled one fails with [`STALLED`]. This timeout is longer than
+/// those limits, and only ends a hung test.
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(10);
+
+/// The error code of a switchover that has exceeded one of its own time limits.
+const STALLED: &str = "PGC-U07";
+
+/// The error codes of the periodic schema check.
+const SCHEMA_WARNINGS: [&str; 2] = ["PGC-A21", "PGC-A22"];
 
 /// pgcapture may briefly wait for a lock with a short timeout. A message that still waits after
 /// this time is blocked permanently.
@@ -260,15 +271,17 @@ impl Deployment {
         Err(Finding(finding).into())
     }
 
-    /// Runs a command until it succeeds. A halted replica or a command that keeps failing is a finding.
+    /// Runs a command until it succeeds. A halted replica, a stall or a command that keeps failing is a finding.
     async fn run(&self, command: &str) -> Result<()> {
-        let started = Instant::now();
+        let mut first_failure = None;
         loop {
-            let failure = match self.node.output(command).await {
+            let ended = CommandOutput::within(COMMAND_TIMEOUT, self.node.command(command));
+            let (has_stalled, failure) = match ended.await {
                 Ok(ended) if ended.is_success() => return Ok(()),
-                Ok(ended) => ended.stderr,
-                Err(error) => format!("{error:#}"),
+                Ok(ended) => (is_stall(&ended.stderr), ended.stderr),
+                Err(error) => (true, format!("{error:#}")),
             };
+            let failing_for = first_failure.get_or_insert_with(Instant::now).elapsed();
             ensure!(!self.is_undecodable(), "{command}: {failure}");
             let show = format!("replica show {SOURCE}-upgrade -o json");
             // There is no replica before the upgrade has started.
@@ -277,12 +290,12 @@ impl Deployment {
             if replica.get("state").is_some_and(|state| state == "halted") {
                 return Err(Finding(format!("halted: {diagnostic}")).into());
             }
-            if started.elapsed() >= TIMEOUT {
+            if has_stalled || failing_for >= TIMEOUT {
                 let differences = self.differences().await?.join("\n");
                 let finding = format!("refused: {command}: {failure}{diagnostic}\n{differences}");
                 return Err(Finding(finding).into());
             }
-            sleep(RETRY_INTERVAL.max(started.elapsed() / 4)).await;
+            sleep(RETRY_INTERVAL.max(failing_for / 4)).await;
         }
     }
 
@@ -297,6 +310,30 @@ impl Deployment {
         }
         let (old, new) = (old.round_trip(newest).await?, new.round_trip(newest).await?);
         Ok(Dump::differences(&old, &new))
+    }
+
+    /// Makes the node compare the schemas every second, once `milestone` has added a replica.
+    pub(super) async fn hasten_schema_check(&self, milestone: Milestone) -> Result<()> {
+        let replica = match milestone {
+            Milestone::StartUpgrade => format!("{SOURCE}-upgrade"),
+            Milestone::AddReplica => "partial".to_owned(),
+            Milestone::AddSource
+            | Milestone::Cutover
+            | Milestone::Rollback
+            | Milestone::CheckReplica => return Ok(()),
+        };
+        let set = format!("replica set {replica} --schema-check 1s");
+        self.node.run(&set).await.map(drop)
+    }
+
+    /// Fails if the periodic schema check has ever warned.
+    pub(super) fn check_no_schema_warning(&self) -> Result<()> {
+        let log = self.node.log();
+        let is_warning = |line: &&str| SCHEMA_WARNINGS.iter().any(|code| line.contains(code));
+        match log.lines().find(is_warning) {
+            Some(line) => Err(Finding(format!("warning: {line}")).into()),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether PostgreSQL's own logical decoding has failed, which halts the source.
@@ -314,6 +351,12 @@ impl Deployment {
         }
         Ok(())
     }
+}
+
+/// Ignores warnings, because the one about an open transaction has the same code.
+fn is_stall(stderr: &str) -> bool {
+    let mut errors = stderr.lines().filter(|line| line.starts_with("error"));
+    errors.any(|line| line.contains(STALLED))
 }
 
 async fn begin_round(old: &Major, new: &Major) -> Result<(Clients, Clients)> {
