@@ -50,7 +50,10 @@ pub use self::{
         restart_state,
     },
     schemas::table_schemas,
-    server::{Role, ServerInfo, can_decode, role, server_info, server_time, try_replication},
+    server::{
+        Role, ServerInfo, can_decode, current_flush_lsn, role, server_info, server_time,
+        try_replication,
+    },
     slots::{
         SlotHolder, SlotState, drop_slot, slot, slot_holder, slot_holders, slot_in_use_error,
         slots, terminate_holder, terminate_walsender,
@@ -62,7 +65,7 @@ pub use self::{
         mismatched_identities, publication, publication_entries, published_ancestor,
         published_generated_columns, published_names, published_partitions, published_tables,
         recently_renamed, tables_fingerprint, unfinished_detaches, unlisted_columns,
-        unselected_tables,
+        unlogged_partitions, unselected_tables,
     },
     types::{TypeLayout, columns_without_binary, object_names, user_types},
     waits::{

@@ -77,6 +77,12 @@ pub async fn server_info(connection: &mut Connection) -> Result<ServerInfo, PgEr
 pub(super) const FLUSH_LSN: &str = "CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
      ELSE pg_current_wal_flush_lsn() END AS flush_lsn";
 
+/// Queries the LSN that [`flush_lsn`] describes.
+pub async fn current_flush_lsn(connection: &mut Connection) -> Result<Lsn, PgError> {
+    let sql = format!("SELECT {FLUSH_LSN}");
+    flush_lsn(&connection.query_one(&sql, &[]).await?)
+}
+
 /// Returns the WAL flush LSN. On a standby, returns the replay LSN, or zero if there is none yet.
 pub(super) fn flush_lsn(row: &Row) -> Result<Lsn, PgError> {
     Ok(row.get::<Option<Lsn>>("flush_lsn")?.unwrap_or_default())

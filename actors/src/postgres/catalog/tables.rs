@@ -282,6 +282,27 @@ pub async fn published_ancestor(
     rows.first().map(published_name).transpose()
 }
 
+/// Returns each published table that has an unlogged partition, with that partition. PostgreSQL sends none of its changes.
+pub async fn unlogged_partitions(
+    connection: &mut Connection,
+    publication: &str,
+) -> Result<Vec<(TableName, TableName)>, PgError> {
+    let published = publication_tables(connection.server_version(), "$1::name");
+    let sql = format!(
+        "SELECT schemaname, tablename, n.nspname, c.relname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+         CROSS JOIN pg_partition_ancestors(c.oid) AS ancestor (id) \
+         JOIN pg_class a ON a.oid = ancestor.id JOIN pg_namespace an ON an.oid = a.relnamespace \
+         JOIN {published} p ON (schemaname, tablename) = (an.nspname, a.relname) \
+         WHERE c.relispartition AND c.relkind = 'r' AND c.relpersistence = 'u' ORDER BY 3, 4"
+    );
+    let pair = |row: &Row| {
+        let (schema, table) = (row.get("nspname")?, row.get("relname")?);
+        Ok((published_name(row)?, TableName { schema, table }))
+    };
+    let rows = connection.query(&sql, &[&publication]).await?;
+    rows.iter().map(pair).collect()
+}
+
 /// Selects the OID of the table whose schema and name are `$1` and `$2`.
 const BY_NAME: &str = "SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
     WHERE nspname = $1::name AND relname = $2::name";

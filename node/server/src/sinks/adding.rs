@@ -59,12 +59,11 @@ impl Sinks {
             services.sources.check_memory(|jobs| jobs.sinks += 1)?;
         }
         let mut checked = Box::pin(checks::check(services, &new, &options)).await;
-        if request.dump
-            && let Err(error) = resync::check_dump_source(&state, &new.source)
-        {
-            checked
-                .checks
-                .push(checks::finding(CheckSeverity::Error, &error));
+        if request.dump {
+            checked.require_dumpable();
+            let missing = resync::check_dump_source(&state, &new.source).err();
+            let missing = missing.map(|error| checks::finding(CheckSeverity::Error, &error));
+            checked.checks.extend(missing);
         }
         if checked.has_errors() || request.dry_run {
             return Ok(checked.checks);

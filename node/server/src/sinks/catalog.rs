@@ -33,6 +33,8 @@ pub(super) struct Catalog {
     pub(super) schemas: Vec<TableSchema>,
     /// The generated columns of these tables that the stream lacks.
     pub(super) unpublished: Vec<(TableName, String)>,
+    /// The unlogged partitions of these tables.
+    pub(super) unlogged: Vec<TableName>,
     pub(super) types: Vec<TypeLayout>,
     /// Whether event triggers record the schemas at each statement.
     pub(super) records_schemas: bool,
@@ -74,7 +76,11 @@ pub(super) async fn read(
         let pglogical =
             catalog::pglogical::selection_of_slot(&mut connection, &source.slot).await?;
         let publication = catalog::publication(&mut connection, &source.publication).await?;
+        let mut unlogged =
+            catalog::unlogged_partitions(&mut connection, &source.publication).await?;
+        unlogged.retain(|(table, _)| selects(table));
         Ok(Catalog {
+            unlogged: Vec::from_iter(unlogged.into_iter().map(|(_, partition)| partition)),
             omitted_operations: publication
                 .map(|it| it.omitted_operations())
                 .unwrap_or_default(),

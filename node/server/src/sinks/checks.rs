@@ -5,8 +5,9 @@ use std::time::Duration;
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
     cluster::{OPTION_VALUE_BYTES_MAX, Options, Source},
-    codes::{self, sink},
+    codes::{self, dump_source::NOT_IN_WAL, sink},
     dump::TableName,
+    excerpt::short_list,
     sink::{
         allow::redacted,
         error::SinkError,
@@ -29,6 +30,9 @@ use crate::sources::SourceError;
 /// Maximum time for checking the targets. A forwarded command times out after 30 seconds.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Maximum number of tables that one check names.
+const NAMED_MAX: usize = 10;
+
 #[derive(Debug, Default)]
 pub(super) struct Checked {
     pub(super) checks: Vec<Check>,
@@ -41,6 +45,13 @@ pub(super) struct Checked {
 impl Checked {
     pub(super) fn has_errors(&self) -> bool {
         self.checks.iter().any(Check::is_error)
+    }
+
+    /// Turns the warnings into errors that would make every attempt at a dump fail.
+    pub(super) fn require_dumpable(&mut self) {
+        let fatal = self.checks.iter_mut();
+        let fatal = fatal.filter(|check| check.code == NOT_IN_WAL.code);
+        fatal.for_each(|check| check.severity = CheckSeverity::Error);
     }
 }
 
@@ -228,6 +239,16 @@ fn stream_warnings(source: &Source, rules: &Rules, catalog: &Catalog) -> Vec<Che
         checks.push(check.next(
             "if that is not intended, publish all operations; `doctor` prints the statement",
         ));
+    }
+    if !catalog.unlogged.is_empty() {
+        let text = format!(
+            "these partitions are unlogged, so neither changes nor a dump can deliver their rows: {}",
+            short_list(&catalog.unlogged, NAMED_MAX, ", ")
+        );
+        let next = format!(
+            "run ALTER TABLE … SET LOGGED on them; to exclude them instead, see: pgcapture source show {name}"
+        );
+        checks.push(Check::with_code(CheckSeverity::Warning, &NOT_IN_WAL, text).next(next));
     }
     if !catalog.records_schemas {
         let mut text = format!(

@@ -143,3 +143,22 @@ async fn the_checks_warn_of_operations_that_the_publication_omits() -> Result<()
     let add = "sink add a --to $LAKE/a --dry-run # PGC-S81 … omits DELETE, TRUNCATE, so the target will differ";
     it.node.run(add).await.map(drop)
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unlogged_partition_is_a_warning_and_prevents_a_dump_on_each_major() -> Result<()> {
+    let partitioned = "CREATE TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id); \
+         CREATE TABLE logged PARTITION OF p FOR VALUES IN (1)";
+    let it = SinkFixture::start(&format!("{FILLED}; {partitioned}")).await?;
+    let unlogged = "CREATE UNLOGGED TABLE scratch PARTITION OF p DEFAULT";
+    it.server.sql(unlogged).await?;
+    it.node
+        .run(
+            "sink add a --to $LAKE/a --dry-run # PGC-E38 … public.scratch … 0 errors
+             sink add a --to $LAKE/a --dump # 3: PGC-E38 … public.scratch
+             sink add a --to $LAKE/a --dump --tables public.t --dry-run # 0 errors",
+        )
+        .await?;
+    it.server.sql("ALTER TABLE scratch SET LOGGED").await?;
+    let add = "sink add a --to $LAKE/a --dump --dry-run # 0 errors";
+    it.node.run(add).await.map(drop)
+}
