@@ -43,6 +43,7 @@ mod replication;
 mod row;
 mod row_columns;
 pub mod schema;
+pub mod schema_check;
 mod secret;
 pub mod sequences;
 mod slot_copy;

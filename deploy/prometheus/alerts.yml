@@ -330,3 +330,11 @@ groups:
         annotations:
           summary: The logical replica {{ $labels.replica }} lags by {{ $value | humanizeDuration }}.
           runbook: docs/alerts.md#pgcapturereplicalagging
+
+      - alert: PgcaptureReplicaMayDiffer
+        expr: max by (job, replica) (pgcapture_replica_may_differ{job=~"pgcapture.*"}) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The logical replica {{ $labels.replica }} differs or may differ from its source.
+          runbook: docs/alerts.md#pgcapturereplicamaydiffer

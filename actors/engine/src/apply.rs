@@ -22,6 +22,7 @@
 
 pub mod change;
 pub mod change_parser;
+pub mod drift;
 pub mod fence;
 pub mod former_source;
 pub mod initial_copy;

@@ -167,6 +167,8 @@ pub const GROUPS: &[MetricGroup] = parts! {
         Gauge pgcapture_replica_lag_seconds(replica) "Replica lag. For a logical replica it starts at the change log, and omits any delay of capture.";
         Gauge pgcapture_replica_state(replica source state) "1 for a logical replica's current state and 0 for \
              the others, reported by the node that owns its source.";
+        Gauge pgcapture_replica_may_differ(replica source) "1 while a logical replica applies changes but warns that \
+             it differs or may differ from its source, and otherwise 0. Reported by the node that owns its source.";
         Counter pgcapture_replica_applied_changes_total(replica)
             "Number of changes applied to a logical replica.";
         Counter pgcapture_replica_conflicts_total(replica)

@@ -206,6 +206,19 @@ def test_a_replica_that_is_locked_and_then_conflicts(site: Site) -> None:
         cluster.run("replica", "rm", "mirror", "--yes")
 
 
+def test_a_replica_that_lacks_a_constraint(site: Site) -> None:
+    cluster = site.faulty
+    with captured(site, cluster, "checked") as source:
+        copy = source.add_replica("drifted", site.postgres)
+        cluster.run("replica", "set", "drifted", "--schema-check=1s")
+        copy.sql("ALTER TABLE orders DROP CONSTRAINT orders_pkey")
+        differs = Incident(site.prometheus, cluster, "PgcaptureReplicaMayDiffer", replica="drifted")
+        differs.confirm()
+        differs.fix()
+        differs.wait_until_resolved()
+        cluster.run("replica", "rm", "drifted", "--yes")
+
+
 def test_repeated_elections(site: Site) -> None:
     term = f'max(pgcapture_raft_term{{job="{site.faulty.job}"}})'
     while not site.prometheus.alerts(alertname="PgcaptureFrequentElections", job=site.faulty.job):

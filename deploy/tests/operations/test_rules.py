@@ -65,6 +65,7 @@ DURATIONS = [
     Case("SinkStale", {"sink_stale_tables": ON}, (59,), (60,)),
     Case("ReplicaDown", {"replica_state state=halted": ON}, (4,), (5,)),
     Case("ReplicaLagging", {"replica_lag_seconds": "0+60x60", "replica_state state=following": ON}, (10,), (11,)),
+    Case("ReplicaMayDiffer", {"replica_may_differ": ON}, (14,), (15,)),
 ]
 
 SEQUENCES = {

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use pgcapture_config::schema_check::SchemaCheck;
 use pgcapture_engine::{checkpoint::Checkpoint, lsn::Lsn};
-use pgcapture_proto::admin::v1::{CopyProgress, FollowerProgress, Replica};
+use pgcapture_proto::admin::v1::{CopyProgress, FollowerProgress, Replica, ReplicaDefinition};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -32,6 +33,8 @@ pub struct FollowerView {
     pub tables: Vec<String>,
     pub on_conflict: String,
     pub whole_schema: bool,
+    /// The interval between comparisons of the schema with the source's, such as `5m`, or `off`.
+    pub schema_check: String,
     pub copy: Option<CopyView>,
     pub applied: Option<String>,
     pub transactions: u64,
@@ -97,17 +100,16 @@ impl CopyView {
 }
 
 impl FollowerView {
-    fn new(
-        progress: FollowerProgress,
-        tables: Vec<String>,
-        on_conflict: String,
-        whole_schema: bool,
-    ) -> Self {
+    fn new(progress: FollowerProgress, definition: &ReplicaDefinition) -> Self {
         let applied = progress.applied;
         Self {
-            tables,
-            on_conflict,
-            whole_schema,
+            tables: definition.tables.clone(),
+            on_conflict: definition.on_conflict.clone(),
+            whole_schema: definition.whole_schema,
+            schema_check: match definition.schema_check.as_str() {
+                "" => SchemaCheck::default().to_string(),
+                setting => setting.to_owned(),
+            },
             copy: progress.copy.map(CopyView::from),
             applied: applied.map(|at| Checkpoint::new(Lsn(at.lsn), at.seq).to_string()),
             transactions: progress.transactions,
@@ -138,6 +140,9 @@ impl From<Replica> for ReplicaView {
     fn from(replica: Replica) -> Self {
         let definition = replica.definition.unwrap_or_default();
         let seconds = |micros: i64| Duration::from_micros(micros.unsigned_abs()).as_secs_f64();
+        let follower = replica
+            .follower
+            .map(|it| FollowerView::new(it, &definition));
         Self {
             name: definition.name,
             source: definition.source,
@@ -146,14 +151,7 @@ impl From<Replica> for ReplicaView {
             url: definition.url,
             lag_seconds: seconds(replica.lag_micros),
             running_ranges: replica.running_ranges,
-            follower: replica.follower.map(|progress| {
-                FollowerView::new(
-                    progress,
-                    definition.tables,
-                    definition.on_conflict,
-                    definition.whole_schema,
-                )
-            }),
+            follower,
             max_ranges: definition.max_ranges,
             max_lag_seconds: seconds(definition.max_lag_micros),
             bytes_per_second: definition.bytes_per_second,

@@ -6,6 +6,8 @@ pub mod units;
 
 pub mod check;
 
+pub mod schema_check;
+
 pub mod source_options;
 
 pub mod config;

@@ -10,24 +10,21 @@ mod hosted;
 mod meters;
 mod operations;
 mod repair;
+mod schema_watch;
 mod spec;
 mod status;
 mod switch_reports;
 mod upstream;
 mod verify;
+mod warnings;
 mod worker;
 
 use std::sync::Arc;
 
-use pgcapture_actors::{agent::Diagnostic, consensus::Consensus, cursors::CursorStore, postgres};
+use pgcapture_actors::{consensus::Consensus, cursors::CursorStore, postgres};
 use pgcapture_cluster::routes::Routes;
 use pgcapture_config::config::Config;
-use pgcapture_engine::{
-    apply::upgrade::listed,
-    cluster::{Follower, State},
-    codes::{apply::UNVERIFIED, upgrade::LEFT_BEHIND},
-    dump::TableName,
-};
+use pgcapture_engine::cluster::{Follower, State};
 
 use self::status::Running;
 pub use self::{
@@ -37,7 +34,7 @@ pub use self::{
 };
 use crate::{
     jobs::JobTable,
-    sources::{Secrets, SourceError, Sources, diagnostic},
+    sources::{Secrets, SourceError, Sources},
 };
 
 /// Manages the logical replicas on this node.
@@ -97,7 +94,7 @@ impl Followers {
         let state = self.state();
         let followers = state.followers.values();
         for follower in followers.filter(|it| state.owner(&it.source) == Some(node)) {
-            meters::report(follower, self.status(follower).state);
+            meters::report(follower, &self.status(follower));
         }
     }
 
@@ -113,8 +110,7 @@ impl Followers {
             Some(status) if status.state == FollowerState::Following => FollowerStatus {
                 diagnostic: status
                     .diagnostic
-                    .or_else(|| unverified(&state, &follower.name))
-                    .or_else(|| left_behind(&current?.uncaptured.borrow(), &follower.source)),
+                    .or_else(|| warnings::first(&state, follower, &current?.uncaptured.borrow())),
                 ..status
             },
             Some(status) => status,
@@ -122,29 +118,4 @@ impl Followers {
             None => FollowerStatus::default(),
         }
     }
-}
-
-fn left_behind(tables: &[TableName], source: &str) -> Option<Diagnostic> {
-    let names = Vec::from_iter(tables.iter().map(ToString::to_string));
-    (!names.is_empty()).then(|| Diagnostic {
-        next: LEFT_BEHIND.next.replace("SOURCE", source),
-        ..diagnostic(
-            &LEFT_BEHIND,
-            format!(
-                "it lacks the rows of tables that are not captured: {}",
-                listed(&names)
-            ),
-        )
-    })
-}
-
-fn unverified(state: &State, replica: &str) -> Option<Diagnostic> {
-    let reason = state.unverified_reason(replica)?;
-    Some(Diagnostic {
-        next: UNVERIFIED.next.replace("NAME", replica),
-        ..diagnostic(
-            &UNVERIFIED,
-            format!("it may differ from its source, because {reason}"),
-        )
-    })
 }

@@ -1,6 +1,9 @@
 //! Shared unit test helpers: a cluster state without Raft, and local sockets to connect to.
 
-use std::sync::{Arc, LazyLock, Mutex};
+use std::{
+    sync::{Arc, LazyLock, Mutex},
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use pgcapture_actors::consensus::{Consensus, Leadership, ProposeError};
@@ -9,7 +12,7 @@ use pgcapture_engine::{
     cluster::{Command, CommandResponse, Node, OnGap, Origin, Source, State},
     lsn::PgTime,
 };
-use tokio::{net::TcpSocket, sync::watch};
+use tokio::{net::TcpSocket, sync::watch, time::sleep};
 
 /// A fake `Consensus` whose state the test controls. It commits every proposal immediately.
 #[derive(Debug, Default)]
@@ -20,6 +23,8 @@ pub(crate) struct FakeConsensus {
     pub(crate) rejection: Mutex<Option<fn() -> ProposeError>>,
     /// Commands that are committed, but that this node applies only when it is asked to catch up.
     pub(crate) unapplied: Mutex<Vec<Command>>,
+    /// How long catching up takes.
+    pub(crate) catch_up_delay: Duration,
 }
 
 impl FakeConsensus {
@@ -52,6 +57,7 @@ impl Consensus for FakeConsensus {
     }
 
     async fn wait_until_current(&self) -> Result<(), ProposeError> {
+        sleep(self.catch_up_delay).await;
         self.check_rejection()?;
         self.apply(std::mem::take(&mut *self.unapplied.lock().unwrap()));
         Ok(())

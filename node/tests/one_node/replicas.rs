@@ -22,6 +22,7 @@ mod renames;
 mod repair;
 mod rows;
 mod schema;
+mod schema_check;
 mod spares;
 mod stand_ins;
 mod views;

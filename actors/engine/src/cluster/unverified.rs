@@ -2,12 +2,7 @@
 //!
 //! The reason is an option of the replica, so it outlasts restarts and failovers. Only a complete verification removes it.
 
-use super::{
-    follower::ConflictRule,
-    protocol::PROTOCOL_JOB_SPECS,
-    spec::{SpecChange, SpecId},
-    state::State,
-};
+use super::{follower::ConflictRule, spec::SpecChange, state::State};
 
 /// Option that holds the reason why the replica may differ, as a clause for messages to the operator.
 const UNVERIFIED: &str = "unverified";
@@ -16,30 +11,6 @@ const UNVERIFIED: &str = "unverified";
 const DDL_OFF: &str = "ddl-off";
 
 impl State {
-    fn replica_option(&self, replica: &str, option: &str) -> Option<&str> {
-        let spec = self.specs.get(&SpecId::of_replica(replica))?;
-        spec.options.get(option).map(String::as_str)
-    }
-
-    /// Returns `None` if the replica was removed, or if older nodes cannot store options.
-    fn replica_change(
-        &self,
-        replica: &str,
-        options: &[(&str, Option<&str>)],
-    ) -> Option<SpecChange> {
-        let follower = self
-            .followers
-            .get(replica)
-            .filter(|_| self.protocol() >= PROTOCOL_JOB_SPECS)?;
-        let owned =
-            |&(name, value): &(&str, Option<&str>)| (name.to_owned(), value.map(str::to_owned));
-        Some(SpecChange {
-            id: SpecId::of_replica(replica),
-            source: follower.source.clone(),
-            options: options.iter().map(owned).collect(),
-        })
-    }
-
     /// Returns why a replica may differ from its source.
     #[must_use]
     pub fn unverified_reason(&self, replica: &str) -> Option<&str> {
@@ -115,6 +86,7 @@ mod tests {
     use crate::cluster::{
         Upgrade,
         fixtures::{add_source, follower, two_nodes},
+        protocol::PROTOCOL_JOB_SPECS,
     };
 
     fn state(protocol: u32) -> State {

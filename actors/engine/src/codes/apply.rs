@@ -1,4 +1,4 @@
-//! Error codes `PGC-A01` to `PGC-A20`: applying a change log to a logical replica.
+//! Error codes `PGC-A01` to `PGC-A22`: applying a change log to a logical replica.
 
 use super::ErrorCode;
 
@@ -23,6 +23,8 @@ pub const ALL: &[&ErrorCode] = &[
     &POSITION_CHANGED,
     &UNVERIFIED,
     &UNTRUSTED_OWNER,
+    &SCHEMA_DRIFT,
+    &SCHEMA_UNCHECKED,
 ];
 
 pub const SECOND_APPLIER: ErrorCode = ErrorCode {
@@ -207,4 +209,23 @@ pub const UNTRUSTED_OWNER: ErrorCode = ErrorCode {
     next: "review the object, and drop it if it is not pgcapture's; if an administrator installed it for DDL capture, \
            keep its owner and see docs/security.md; otherwise transfer it to the role that applies the changes, and \
            connect as that role",
+};
+
+pub const SCHEMA_DRIFT: ErrorCode = ErrorCode {
+    code: "PGC-A21",
+    title: "the schema of a logical replica differs from its source's",
+    text: "The periodic schema check has found that the replica lacks an object or has another definition. Typical causes \
+           are DDL that was not captured, a skipped statement, and a change made on the replica. The replica continues \
+           to apply changes. The warning ends within a minute after the schemas are equal again.",
+    next: "list the differences with `pgcapture replica verify NAME`, and correct them on the replica; if they are \
+           intended, run `pgcapture replica set NAME --schema-check off`",
+};
+
+pub const SCHEMA_UNCHECKED: ErrorCode = ErrorCode {
+    code: "PGC-A22",
+    title: "the schema of a logical replica cannot be checked",
+    text: "The periodic schema check has failed 12 times in a row, so a difference could go unnoticed. The usual cause is \
+           a table that stays locked. The replica continues to apply changes.",
+    next: "remove the cause that the message names; to do without the check, run \
+           `pgcapture replica set NAME --schema-check off`",
 };

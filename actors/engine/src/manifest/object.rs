@@ -26,6 +26,7 @@ pub mod key {
     pub const PUBLICATION: &str = "publication";
     pub const RATE: &str = "rate";
     pub const READER: &str = "reader";
+    pub const SCHEMA_CHECK: &str = "schema_check";
     pub const SLOT: &str = "slot";
     pub const SOURCE: &str = "source";
     pub const START: &str = "start";

@@ -88,9 +88,8 @@ fn rule(kind: Kind, name: &str) -> Rule {
         (Kind::Source, key::PLUGIN) | (Kind::Replica, key::PASSWORD) => Rule::ImmutableIfSet,
         (Kind::Source, key::TABLES | key::PASSWORD | key::DDL) => Rule::InPlaceIfSet,
         (Kind::Sink, key::START | key::DUMP) | (Kind::Consumer, _) => Rule::Initial,
-        (Kind::Source | Kind::Sink, _) | (Kind::Replica, key::RATE | key::ON_CONFLICT) => {
-            Rule::InPlace
-        }
+        (Kind::Source | Kind::Sink, _)
+        | (Kind::Replica, key::RATE | key::ON_CONFLICT | key::SCHEMA_CHECK) => Rule::InPlace,
         (Kind::Replica, _) => Rule::Immutable,
     }
 }

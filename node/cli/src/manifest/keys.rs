@@ -5,6 +5,7 @@ use std::{fmt::Display, str::FromStr, time::Duration};
 use pgcapture_actors::postgres;
 use pgcapture_config::{
     config::{default_publication, default_slot},
+    schema_check::SchemaCheck,
     source_options::check_option,
     units::{Percent, Rate, Size, Span},
 };
@@ -62,6 +63,7 @@ const REPLICA: &[(&str, Convert)] = &[
     (key::ON_CONFLICT, |it| {
         choice(it, &ConflictRule::ALL.map(ConflictRule::as_str))
     }),
+    (key::SCHEMA_CHECK, parsed::<SchemaCheck>),
     (key::KIND, |it| {
         choice(it, &["standby", "source", "logical"])
     }),
@@ -176,7 +178,12 @@ pub(super) fn complete(
         }
         Kind::Replica => {
             require(&[key::SOURCE, key::URL])?;
-            let of_logical_replica = [key::TABLES, key::WHOLE_SCHEMA, key::ON_CONFLICT];
+            let of_logical_replica = [
+                key::TABLES,
+                key::WHOLE_SCHEMA,
+                key::ON_CONFLICT,
+                key::SCHEMA_CHECK,
+            ];
             forbid(&of_logical_replica, "it needs follow = true")?;
             defaults.push((key::KIND, word(ReplicaKind::Standby.as_str())));
             defaults.push((key::MAX_RANGES, Value::Number(DEFAULT_RANGES_MAX)));

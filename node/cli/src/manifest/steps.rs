@@ -244,7 +244,7 @@ impl Runner<'_> {
         Ok(response.into_inner().checks)
     }
 
-    /// Sets the only mutable setting: a dump source's rate, or a logical replica's conflict rule.
+    /// Sets the mutable settings: a dump source's rate, or a logical replica's conflict rule and schema check.
     async fn change_replica(
         &mut self,
         name: String,
@@ -260,8 +260,19 @@ impl Runner<'_> {
             return self.add_replica(definition, dry_run).await;
         }
         if !dry_run {
-            let on_conflict = settings.text(key::ON_CONFLICT).to_owned();
-            let request = ChangeReplicaRequest { name, on_conflict };
+            let stored = self.snapshot.replicas.get(&name);
+            let (rule, check) = (
+                settings.text(key::ON_CONFLICT),
+                settings.text(key::SCHEMA_CHECK),
+            );
+            // Send only what differs, because setting the rule also resumes a halted replica.
+            let is_same_rule = stored.is_some_and(|it| it.on_conflict == rule);
+            let is_same_check = stored.is_some_and(|it| it.schema_check == check);
+            let request = ChangeReplicaRequest {
+                name,
+                on_conflict: if is_same_rule { "" } else { rule }.to_owned(),
+                schema_check: (!is_same_check).then(|| check.to_owned()),
+            };
             self.clients.replicas.change_replica(request).await?;
         }
         Ok(Vec::new())
@@ -401,6 +412,7 @@ fn replica_definition(name: String, settings: &Settings) -> ReplicaDefinition {
         bytes_per_second: parsed(settings, key::RATE).map(|Rate(rate)| rate),
         tables: settings.list(key::TABLES).to_vec(),
         on_conflict: text(key::ON_CONFLICT),
+        schema_check: text(key::SCHEMA_CHECK),
         whole_schema: settings.is_on(key::WHOLE_SCHEMA),
     }
 }

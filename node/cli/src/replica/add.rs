@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use pgcapture_api::replica::ReplicaView;
-use pgcapture_config::units::{Rate, Span};
+use pgcapture_config::{
+    schema_check::SchemaCheck,
+    units::{Rate, Span},
+};
 use pgcapture_proto::admin::v1::{
     AddReplicaRequest, GetReplicaRequest, ReplicaDefinition, replicas_client::ReplicasClient,
 };
@@ -61,6 +64,9 @@ pub struct AddArgs {
     /// Action to take when a change conflicts with a row of the replica (default: halt).
     #[arg(long, value_enum, requires = "follow")]
     on_conflict: Option<OnConflict>,
+    /// How often to compare the replica's schema with the source's, from 1s to 24h, or `off` (default: 5m).
+    #[arg(long, value_name = "INTERVAL", requires = "follow")]
+    schema_check: Option<SchemaCheck>,
     /// Do not wait for the initial copy to finish.
     #[arg(long, requires = "follow")]
     detach: bool,
@@ -155,6 +161,10 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
         tables: args.tables,
         whole_schema: args.whole_schema,
         on_conflict: args.on_conflict.map_or("", OnConflict::as_str).to_owned(),
+        schema_check: args
+            .schema_check
+            .map(|it| it.to_string())
+            .unwrap_or_default(),
     };
     let mut client = connect::replicas(global).await?;
     let request = AddReplicaRequest {

@@ -1,8 +1,9 @@
 //! `pgcapture replica skip`, `recopy` and `set`: recover a replica from a failure without repeating
 //! the initial copy.
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use pgcapture_api::replica::{RecopyView, ReplicaView, SkipView};
+use pgcapture_config::schema_check::SchemaCheck;
 use pgcapture_proto::admin::v1::{ChangeReplicaRequest, RecopyTablesRequest, SkipChangeRequest};
 
 use super::add::OnConflict;
@@ -20,12 +21,16 @@ pub struct RecopyArgs {
 
 /// Arguments of `replica set`.
 #[derive(Args, Debug)]
+#[command(group = ArgGroup::new("settings").required(true).multiple(true))]
 pub struct SetArgs {
     /// Name of the replica.
     name: String,
     /// Action to take when a change conflicts with a row of the replica.
-    #[arg(long, value_enum)]
-    on_conflict: OnConflict,
+    #[arg(long, value_enum, group = "settings")]
+    on_conflict: Option<OnConflict>,
+    /// How often to compare the replica's schema with the source's, from 1s to 24h, or `off`.
+    #[arg(long, value_name = "INTERVAL", group = "settings")]
+    schema_check: Option<SchemaCheck>,
 }
 
 pub(super) async fn skip(global: &Global, name: String) -> Result<(), Failure> {
@@ -75,7 +80,8 @@ pub(super) async fn set(global: &Global, args: SetArgs) -> Result<(), Failure> {
     let mut client = connect::replicas(global).await?;
     let request = ChangeReplicaRequest {
         name: args.name,
-        on_conflict: args.on_conflict.as_str().to_owned(),
+        on_conflict: args.on_conflict.map_or("", OnConflict::as_str).to_owned(),
+        schema_check: args.schema_check.map(|it| it.to_string()),
     };
     let changed = client.change_replica(request).await?.into_inner();
     Ok(output::one(global, &ReplicaView::from(changed))?)

@@ -154,7 +154,7 @@ pub(super) fn one(request: &Request) -> Result<Page, Error> {
         .with(Card::new("Status", status)))
 }
 
-fn applied(follower: &FollowerView) -> [(&'static str, Html); 5] {
+fn applied(follower: &FollowerView) -> [(&'static str, Html); 6] {
     let tables = if follower.tables.is_empty() {
         "all captured tables".to_owned()
     } else {
@@ -162,6 +162,7 @@ fn applied(follower: &FollowerView) -> [(&'static str, Html); 5] {
     };
     [
         ("Tables", text(tables)),
+        ("Schema check", text(&follower.schema_check)),
         (
             "Applied up to",
             code(follower.applied.clone().unwrap_or_default()),

@@ -2,7 +2,7 @@
 
 use pgcapture_engine::cluster::Follower;
 
-use super::status::FollowerState;
+use super::status::{FollowerState, FollowerStatus};
 
 const STATES: [FollowerState; 6] = [
     FollowerState::Unknown,
@@ -13,7 +13,14 @@ const STATES: [FollowerState; 6] = [
     FollowerState::Paused,
 ];
 
-pub(super) fn report(follower: &Follower, current: FollowerState) {
+pub(super) fn report(follower: &Follower, status: &FollowerStatus) {
+    let current = status.state;
+    let labels = [
+        ("replica", follower.name.clone()),
+        ("source", follower.source.clone()),
+    ];
+    let may_differ = current == FollowerState::Following && status.diagnostic.is_some();
+    metrics::gauge!("pgcapture_replica_may_differ", &labels).set(u8::from(may_differ));
     for state in STATES {
         let labels = [
             ("replica", follower.name.clone()),

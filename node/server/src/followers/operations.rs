@@ -9,11 +9,14 @@ use pgcapture_actors::{
         Config, Connection, PgError, Replication, catalog, copy::preflight, upgrade::Database,
     },
 };
-use pgcapture_config::check::{Check, CheckSeverity};
+use pgcapture_config::{
+    check::{Check, CheckSeverity},
+    schema_check::SchemaCheck,
+};
 use pgcapture_engine::{
     cluster::{
-        Command, Follower, FollowerAction, OperatorMessage, PROTOCOL_LOGICAL_REPLICAS, Rejection,
-        ReplicaRejection, Source,
+        Command, Follower, FollowerAction, OperatorMessage, PROTOCOL_JOB_SPECS,
+        PROTOCOL_LOGICAL_REPLICAS, Rejection, ReplicaRejection, Source,
     },
     codes,
     decode::plugin::Plugin,
@@ -169,6 +172,23 @@ impl Followers {
             self.wait_for_applier_exit(&follower).await;
         }
         Ok(follower)
+    }
+
+    /// Sets how often a replica's schema is compared with its source's. `None` selects the default.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the replica does not exist, and while the cluster has nodes of an older version.
+    pub async fn set_schema_check(
+        &self,
+        name: &str,
+        setting: Option<SchemaCheck>,
+    ) -> Result<(), SourceError> {
+        self.sources.wait_for_protocol(PROTOCOL_JOB_SPECS).await;
+        let (state, text) = (self.state(), setting.map(|it| it.to_string()));
+        let is_off = setting == Some(SchemaCheck::Off);
+        let change = state.set_schema_check(name, text.as_deref(), is_off)?;
+        self.sources.change_spec(Some(change)).await
     }
 
     /// Waits until the applier's session in the replica's database has ended.

@@ -14,7 +14,7 @@ use pgcapture_engine::{
     tables::pattern::TablePattern,
 };
 
-use super::{FollowerState, Followers, spec::patterns, worker::has_lost_changes};
+use super::{FollowerState, Followers, spec::holds, worker::has_lost_changes};
 use crate::sources::SourceError;
 
 impl Followers {
@@ -144,10 +144,9 @@ impl Followers {
         let config = self.sources.connection_of(&source)?;
         let mut connection = Connection::connect(&config, Replication::Off).await?;
         let mut followed = catalog::published_names(&mut connection, &source.publication).await?;
-        let held = patterns(follower);
         let matches =
             |it: &TablePattern, table: &TableName| it.matches(&table.schema, &table.table);
-        followed.retain(|table| held.is_empty() || held.iter().any(|it| matches(it, table)));
+        followed.retain(holds(follower));
         let mut tables = BTreeSet::new();
         for pattern in &wanted {
             let mut matching = followed

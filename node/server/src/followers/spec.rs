@@ -1,8 +1,10 @@
 //! A validated logical replica definition, with the password split out of its URL.
 
 use pgcapture_actors::{copy::Scope, postgres};
+use pgcapture_config::schema_check::SchemaCheck;
 use pgcapture_engine::{
-    cluster::{Follower, Source, check_name},
+    cluster::{Follower, Source, State, check_name},
+    dump::TableName,
     lsn::PgTime,
     tables::pattern::TablePattern,
 };
@@ -86,4 +88,16 @@ pub(super) fn scope(follower: &Follower, source: &Source) -> Scope {
         tables: patterns(follower),
         is_whole: follower.is_whole,
     }
+}
+
+/// Returns a predicate for the captured tables that a replica holds.
+pub(super) fn holds(follower: &Follower) -> impl Fn(&TableName) -> bool {
+    let held = patterns(follower);
+    move |name| held.is_empty() || held.iter().any(|it| it.matches(&name.schema, &name.table))
+}
+
+/// A value that only a later release accepts counts as the default.
+pub(super) fn schema_check(state: &State, replica: &str) -> SchemaCheck {
+    let setting = state.schema_check(replica).and_then(|it| it.parse().ok());
+    setting.unwrap_or_default()
 }

@@ -8,7 +8,10 @@ use pgcapture_actors::{
     verify::{ReplicaContext, Verifier},
 };
 use pgcapture_engine::{
-    apply::verify::{Verification, VerifyOptions, VerifyProgress},
+    apply::{
+        drift::Drift,
+        verify::{SchemaReport, Verification, VerifyOptions, VerifyProgress},
+    },
     cluster::Follower,
     codes::{ErrorCode, verify as codes},
     lsn::Lsn,
@@ -92,6 +95,11 @@ impl Followers {
         if is_complete && found.is_equal() {
             self.sources
                 .change_spec(self.state().mark_verified(name, &before))
+                .await?;
+        }
+        if is_complete && found.schema.as_ref().is_some_and(SchemaReport::is_equal) {
+            self.sources
+                .change_spec(self.state().record_drift(name, &Drift::None))
                 .await?;
         }
         Ok(found)

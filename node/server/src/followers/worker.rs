@@ -36,6 +36,7 @@ use tokio::{
 
 use super::{
     fence_watch::watch_fence,
+    schema_watch::SchemaWatch,
     spec::{patterns, scope},
     status::{FollowerState, FollowerStatus},
     upstream::FollowedSource,
@@ -255,6 +256,16 @@ impl Worker {
         upgrade.is_ok_and(|it| it.replica == self.follower.name)
     }
 
+    fn schema_watch(&self) -> Result<SchemaWatch, Diagnostic> {
+        Ok(SchemaWatch {
+            follower: self.follower.clone(),
+            upstream: self.upstream()?,
+            target: self.target()?,
+            log: Arc::<RoutedLog>::clone(&self.log),
+            status: self.status.subscribe(),
+        })
+    }
+
     /// Applies changes from the change log.
     async fn follow(&self) -> Result<Infallible, Diagnostic> {
         let subscription = self.subscription()?;
@@ -279,6 +290,7 @@ impl Worker {
         let consensus = Arc::clone(&self.consensus);
         let fence = watch_fence(consensus, self.follower.clone(), self.target()?, fence_tx);
         let _fence = spawn(TaskKind::Followers, name, fence);
+        let _schema = spawn(TaskKind::Followers, name, self.schema_watch()?.run());
         let mut applier = Applier::start(options);
         let mut status = applier.status();
         let mut tracker = StatusTracker::new(&self.follower);

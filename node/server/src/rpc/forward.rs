@@ -24,6 +24,7 @@ use pgcapture_engine::{
 };
 use pgcapture_proto::status::CODE_KEY;
 use prost::Message;
+use tokio::time::Instant;
 use tonic::{
     Code, Extensions, Request, Response, Status,
     metadata::{MetadataMap, MetadataValue},
@@ -70,13 +71,16 @@ impl Forward {
     }
 
     /// Waits until this node's cluster state is current. Gives up after a short time, because a node
-    /// without a quorum or with a full disk must still respond.
-    pub(super) async fn catch_up(&self) {
-        let current = tokio::time::timeout(CATCH_UP_TIMEOUT, self.consensus.wait_until_current());
+    /// without a quorum or with a full disk must still respond before the deadline of `request`,
+    /// which has already taken `elapsed`.
+    pub(super) async fn catch_up<T>(&self, request: &Request<T>, elapsed: Duration) {
+        let left = deadline::of(request.metadata()).map(|it| it.saturating_sub(elapsed));
+        let limit = left.map_or(CATCH_UP_TIMEOUT, |it| CATCH_UP_TIMEOUT.min(it / 2));
+        let current = tokio::time::timeout(limit, self.consensus.wait_until_current());
         let reason = match current.await {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("timed out after {CATCH_UP_TIMEOUT:?}"),
+            Err(_) => format!("timed out after {limit:?}"),
         };
         tracing::warn!(
             reason,
@@ -173,12 +177,12 @@ impl Forward {
         method: &str,
         request: &Request<T>,
     ) -> Result<Response<R>, Status> {
-        let message = request.get_ref().encode_to_vec();
+        let (started, message) = (Instant::now(), request.get_ref().encode_to_vec());
         let call = self.send_encoded(target, method, request.metadata(), message);
         let (metadata, response, extensions) = call.await?.into_parts();
         // The caller's next request to this node must see what this one has changed.
         if is_operation(&unary::path(method)) {
-            self.catch_up().await;
+            self.catch_up(request, started.elapsed()).await;
         }
         let response = R::decode(response).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::from_parts(metadata, response, extensions))

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::StreamExt as _;
 use pgcapture_actors::dump::DumpControllerHandle;
-use pgcapture_config::{config::ReplicaSection, units::Span};
+use pgcapture_config::{config::ReplicaSection, schema_check::SchemaCheck, units::Span};
 use pgcapture_engine::{
     apply::initial_copy,
     cluster::{self, ConflictRule, Follower, FollowerAction},
@@ -41,7 +41,7 @@ use super::{
 use crate::{
     followers::{FollowerSpec, Followers},
     replicas::{ReplicaDefinition, Replicas},
-    sources::SourceError,
+    sources::{SourceError, parse_optional},
 };
 
 /// Service name for health checks and reflection.
@@ -145,9 +145,14 @@ impl ReplicasService {
             &wanted.on_conflict,
         )?;
         spec.is_whole = wanted.whole_schema;
-        let followers = Arc::clone(&self.followers);
+        let check: Option<SchemaCheck> = parse_optional(&wanted.schema_check)?;
+        let (followers, dry_run) = (Arc::clone(&self.followers), request.get_ref().dry_run);
         let added = run_operation(&self.operations, async move {
-            followers.add(spec, request.get_ref().dry_run).await
+            let added = followers.add(spec, dry_run).await?;
+            if check.is_some() && added.follower.is_some() && !dry_run {
+                followers.set_schema_check(&wanted.name, check).await?;
+            }
+            Ok::<_, SourceError>(added)
         });
         let added = added.await?;
         Ok(Response::new(AddReplicaResponse {
@@ -245,7 +250,7 @@ impl ReplicasService {
     }
 
     pub(super) fn fill_follower(&self, follower: &Follower) -> Replica {
-        let status = self.followers.status(follower);
+        let (status, state) = (self.followers.status(follower), self.forward.state());
         let copy = status.copy.map(|copy| CopyProgress {
             step: copy.step.as_str().to_owned(),
             tables: copy.tables,
@@ -265,6 +270,7 @@ impl ReplicasService {
                 tables: follower.tables.clone(),
                 on_conflict: follower.on_conflict.as_str().to_owned(),
                 whole_schema: follower.is_whole,
+                schema_check: state.schema_check(&follower.name).unwrap_or("").to_owned(),
                 ..WireDefinition::default()
             }),
             created_at: response::unix_micros(follower.created_at),
@@ -362,7 +368,7 @@ impl ReplicasRpc for ReplicasService {
         let name = &request.get_ref().name;
         // A command that has added the replica through another node takes NOT_FOUND for a removal.
         if self.followers.find(name).is_none() && self.replicas.get(name).is_err() {
-            self.forward.catch_up().await;
+            self.forward.catch_up(&request, Duration::ZERO).await;
         }
         let server = self.follower_owner(&request, name);
         let forwarded = self
@@ -483,13 +489,28 @@ impl ReplicasRpc for ReplicasService {
         &self,
         request: Request<ChangeReplicaRequest>,
     ) -> Result<Response<Replica>, Status> {
-        let ChangeReplicaRequest { name, on_conflict } = request.into_inner();
-        let rule = on_conflict
-            .parse::<ConflictRule>()
-            .map_err(SourceError::invalid)?;
+        let ChangeReplicaRequest {
+            name,
+            on_conflict,
+            schema_check,
+        } = request.into_inner();
+        let check: Option<Option<SchemaCheck>> =
+            schema_check.as_deref().map(parse_optional).transpose()?;
+        let rule: Option<ConflictRule> = match check {
+            Some(_) => parse_optional(&on_conflict)?,
+            None => Some(on_conflict.parse().map_err(SourceError::invalid)?),
+        };
         self.check_follows(&name)?;
-        let followers = Arc::clone(&self.followers);
-        let changed = async move { followers.set_conflict_rule(&name, rule).await };
+        let (followers, forward) = (Arc::clone(&self.followers), self.forward.clone());
+        let changed = async move {
+            if let Some(rule) = rule {
+                followers.set_conflict_rule(&name, rule).await?;
+            }
+            if let Some(check) = check {
+                followers.set_schema_check(&name, check).await?;
+            }
+            Ok::<_, SourceError>(forward.state().follower(&name)?.clone())
+        };
         let changed = run_operation(&self.operations, changed).await?;
         Ok(Response::new(self.fill_follower(&changed)))
     }

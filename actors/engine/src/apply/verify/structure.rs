@@ -27,33 +27,19 @@ impl SchemaDifference {
     /// Classifies differences. `tables` are the compared tables, or `None` when the whole schema was compared.
     #[must_use]
     pub fn classify(found: &[schema::Difference], tables: Option<&[TableName]>) -> BTreeSet<Self> {
-        let identities: Option<BTreeSet<String>> =
-            tables.map(|tables| tables.iter().map(schema::table_identity).collect());
-        let classified = found.iter().map(|difference| {
-            let schema::Difference {
-                key,
-                source,
-                replica,
-            } = difference;
-            let kind = match (source, replica) {
-                (None, _) if key.aspect.is_empty() => Difference::Extra,
-                (_, None) if key.aspect.is_empty() => Difference::Missing,
-                _ => Difference::Changed,
-            };
-            let is_layout = identities.as_ref().is_some_and(|compared| {
-                let is_of_table = key.part.is_empty() && kind == Difference::Changed;
-                !compared.contains(&key.identity) || is_of_table || key.aspect == "options"
-            });
-            Self {
-                is_allowed: kind == Difference::Extra
-                    || key.aspect == "column order"
-                    || is_layout
-                    || difference.is_minor(),
-                kind,
-                text: difference.to_string(),
-            }
+        let identities = identities(tables);
+        let classified = found.iter().map(|difference| Self {
+            is_allowed: is_allowed(difference, identities.as_ref()),
+            kind: kind_of(difference),
+            text: difference.to_string(),
         });
         classified.collect()
+    }
+
+    /// Removes the allowed differences from `found`. `tables` is as for [`Self::classify`].
+    pub fn remove_allowed(found: &mut Vec<schema::Difference>, tables: Option<&[TableName]>) {
+        let identities = identities(tables);
+        found.retain(|difference| !is_allowed(difference, identities.as_ref()));
     }
 
     /// Lists the materialized views that have rows only on the source. They are allowed differences,
@@ -76,6 +62,28 @@ impl SchemaDifference {
         });
         differences.collect()
     }
+}
+
+fn identities(tables: Option<&[TableName]>) -> Option<BTreeSet<String>> {
+    tables.map(|tables| tables.iter().map(schema::table_identity).collect())
+}
+
+const fn kind_of(difference: &schema::Difference) -> Difference {
+    match (&difference.source, &difference.replica) {
+        (None, _) if difference.key.aspect.is_empty() => Difference::Extra,
+        (_, None) if difference.key.aspect.is_empty() => Difference::Missing,
+        _ => Difference::Changed,
+    }
+}
+
+/// `compared` has the identities of the compared tables, unless the whole schema was compared.
+fn is_allowed(difference: &schema::Difference, compared: Option<&BTreeSet<String>>) -> bool {
+    let (key, kind) = (&difference.key, kind_of(difference));
+    let is_layout = compared.is_some_and(|compared| {
+        let is_of_table = key.part.is_empty() && kind == Difference::Changed;
+        !compared.contains(&key.identity) || is_of_table || key.aspect == "options"
+    });
+    kind == Difference::Extra || key.aspect == "column order" || is_layout || difference.is_minor()
 }
 
 /// The result of the schema comparison.

@@ -40,6 +40,12 @@ impl State {
     }
 
     #[must_use]
+    pub fn is_of_partial_upgrade(&self, replica: &Follower) -> bool {
+        let upgrade = self.upgrade(&replica.source);
+        upgrade.is_ok_and(|it| it.replica == replica.name && it.is_partial)
+    }
+
+    #[must_use]
     pub fn switchover_in_progress(&self, source: &str) -> Option<&Switchover> {
         self.sources.get(source)?.upgrade.as_ref()?.in_progress()
     }

@@ -180,6 +180,24 @@ async fn a_node_applies_a_forwarded_change_before_it_responds() {
     assert!(is_applied_after("Upgrades/StartUpgrade").await);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_node_without_a_quorum_stops_catching_up_before_the_callers_deadline() {
+    let forward = Forward {
+        consensus: Arc::new(FakeConsensus {
+            catch_up_delay: Duration::from_hours(1),
+            ..FakeConsensus::default()
+        }),
+        ..forward()
+    };
+    let seconds = Duration::from_secs;
+    for (deadline, elapsed, expected) in [(30, 1, 2), (30, 28, 1), (30, 31, 0)] {
+        let (mut request, started) = (Request::new(()), Instant::now());
+        request.set_timeout(seconds(deadline));
+        forward.catch_up(&request, seconds(elapsed)).await;
+        assert_eq!(started.elapsed(), seconds(expected), "after {elapsed} s");
+    }
+}
+
 /// The compiler does not check these method names, and a call to a misspelled one would look like
 /// an unreachable node.
 #[test]
