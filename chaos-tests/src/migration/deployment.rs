@@ -51,8 +51,8 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// those limits, and only ends a hung test.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// The error code of a switchover that has exceeded one of its own time limits.
-const STALLED: &str = "PGC-U07";
+/// The error of a switchover that has exceeded one of its own time limits. A warning can have the same code.
+const STALLED: &str = "Error PGC-U07";
 
 /// The error codes of the periodic schema check.
 const SCHEMA_WARNINGS: [&str; 2] = ["PGC-A21", "PGC-A22"];
@@ -278,7 +278,7 @@ impl Deployment {
             let ended = CommandOutput::within(COMMAND_TIMEOUT, self.node.command(command));
             let (has_stalled, failure) = match ended.await {
                 Ok(ended) if ended.is_success() => return Ok(()),
-                Ok(ended) => (is_stall(&ended.stderr), ended.stderr),
+                Ok(ended) => (ended.stderr.contains(STALLED), ended.stderr),
                 Err(error) => (true, format!("{error:#}")),
             };
             let failing_for = first_failure.get_or_insert_with(Instant::now).elapsed();
@@ -351,12 +351,6 @@ impl Deployment {
         }
         Ok(())
     }
-}
-
-/// Ignores warnings, because the one about an open transaction has the same code.
-fn is_stall(stderr: &str) -> bool {
-    let mut errors = stderr.lines().filter(|line| line.starts_with("error"));
-    errors.any(|line| line.contains(STALLED))
 }
 
 async fn begin_round(old: &Major, new: &Major) -> Result<(Clients, Clients)> {
