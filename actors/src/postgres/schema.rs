@@ -7,7 +7,7 @@
 mod foreign_keys;
 
 use pgcapture_engine::{
-    apply::initial_copy::has_implicit_operator,
+    apply::initial_copy::{has_implicit_operator, with_bare_row_operators},
     apply::schema::{self, Difference, Entry, Key, Schema, foreign_keys::Trigger},
     dump::TableName,
     tables::coverage::sql_name,
@@ -209,6 +209,15 @@ pub(super) fn with_extension_operators(statements: &str) -> String {
 
 /// Returns `None` when the server rejects the probe, for example because it names a missing column.
 async fn reprint(connection: &mut Connection, probe: &str) -> Result<Option<String>, PgError> {
+    let printed = run_probe(connection, probe).await?;
+    // This cannot hide another operator, because a definition's operators are compared separately.
+    match printed.is_none().then(|| with_bare_row_operators(probe)) {
+        Some(bare) if bare != probe => run_probe(connection, &bare).await,
+        Some(_) | None => Ok(printed),
+    }
+}
+
+async fn run_probe(connection: &mut Connection, probe: &str) -> Result<Option<String>, PgError> {
     let sql = format!("SAVEPOINT probe; {}", with_extension_operators(probe));
     let printed = async {
         connection.batch_execute(&sql).await?;

@@ -34,7 +34,8 @@ pub use self::{
     progress::{CopyProgress, CopyStep, TableCopy},
     queue::{PieceQueue, QueuedTable},
     script::{
-        has_implicit_operator, not_null_lookalikes, with_optional_schemas, without_tablespaces,
+        has_implicit_operator, not_null_lookalikes, with_bare_row_operators, with_optional_schemas,
+        without_tablespaces,
     },
     superuser_statements::SuperuserStatement,
 };

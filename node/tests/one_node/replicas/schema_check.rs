@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use pgcapture_harness::{Result, until};
+use pgcapture_harness::{Result, Server, until};
 
 use super::pair::{ADD, Pair};
 
@@ -115,4 +115,20 @@ async fn the_check_gives_way_to_a_migration_and_warns_if_it_keeps_failing() -> R
     node.run("cluster health # PGC-A22").await?;
     migration.sql("COMMIT").await?;
     until_no_warning(&pair).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_comparison_that_postgresql_cannot_parse_again_is_no_difference() -> Result<()> {
+    let schema = format!("{SCHEMA}; CREATE EXTENSION citext; ALTER TABLE t ADD name citext");
+    // PostgreSQL 16 and later print views differently, so the replica must parse both texts.
+    let pair = Pair::on(Server::setup(), Server::setup().newer(), &schema, "").await?;
+    pair.follow("--whole-schema").await?;
+    let view = "CREATE OR REPLACE VIEW page AS SELECT id FROM t WHERE (name, id)";
+    let (source, node) = (&pair.harness.server, &pair.harness.node);
+    source.sql(&format!("{view} < ('a', 1)")).await?;
+    node.run("replica verify r1").await?;
+    pair.replica.sql(&format!("{view} < ('a', 2)")).await?;
+    node.run("replica verify r1 # 3: 1 schema difference")
+        .await
+        .map(drop)
 }

@@ -72,6 +72,28 @@ pub fn has_implicit_operator(sql: &str) -> bool {
     })
 }
 
+/// Removes the schema from the operator of each row comparison. PostgreSQL prints only the first column's operator, and
+/// cannot parse the result if another column's operator is in another schema.
+#[must_use]
+pub fn with_bare_row_operators(sql: &str) -> String {
+    let tokens = Vec::from_iter(Tokens(sql).map(|token| token.text));
+    let (mut rewritten, mut rest) = (String::with_capacity(sql.len()), tokens.as_slice());
+    while let [token, after @ ..] = rest {
+        if let ["OPERATOR", "(", qualified @ ..] = rest
+            && let Some(end) = qualified.iter().position(|it| *it == ")")
+            && let (name, [")", " ", "ROW", "(", ..]) = qualified.split_at(end)
+            && let Some(operator) = name.rsplit(|it| *it == ".").next()
+        {
+            rewritten.extend(operator.iter().copied());
+            rest = qualified.get(end + 1..).unwrap_or_default();
+        } else {
+            rewritten.push_str(token);
+            rest = after;
+        }
+    }
+    rewritten
+}
+
 /// Rewrites a script to use the default tablespace instead of the tablespaces in `missing`.
 #[must_use]
 pub fn without_tablespaces(script: &str, missing: &[String]) -> String {
@@ -160,5 +182,12 @@ mod tests {
         ] {
             assert!(!has_implicit_operator(sql), "{sql}");
         }
+    }
+
+    #[test]
+    fn only_the_operators_of_row_comparisons_lose_their_schemas() {
+        let printed = r#"ROW(a, b) OPERATOR("my"".app".<=) ROW('x', 1) AND a OPERATOR(app.<) 'OPERATOR(app.<) ROW('"#;
+        let expected = "ROW(a, b) <= ROW('x', 1) AND a OPERATOR(app.<) 'OPERATOR(app.<) ROW('";
+        assert_eq!(with_bare_row_operators(printed), expected);
     }
 }
