@@ -6,16 +6,28 @@
 
 use std::collections::BTreeSet;
 
-use pgcapture_actors::postgres::{Connection, Replication, apply::repair, catalog};
+use jiff::Timestamp;
+use pgcapture_actors::{
+    agent::Diagnostic,
+    postgres::{Connection, Replication, apply::repair, catalog},
+};
 use pgcapture_engine::{
     cluster::{ConflictRule, Follower, FollowerAction, PROTOCOL_CONFLICT_RULE},
-    codes,
+    codes::{self, ErrorCode, apply},
     dump::TableName,
     tables::pattern::TablePattern,
 };
 
 use super::{FollowerState, Followers, spec::holds, worker::has_lost_changes};
 use crate::sources::SourceError;
+
+/// The errors at which `skip` omits rows instead of a DDL statement.
+const ROW_FAILURES: [&ErrorCode; 4] = [
+    &apply::ROW_MISSING,
+    &apply::ROW_EXISTS,
+    &apply::VALUES_REJECTED,
+    &apply::TABLE_DIFFERS,
+];
 
 impl Followers {
     /// Skips the statement or change at which a replica has halted, resumes the replica, and describes what it skipped.
@@ -32,6 +44,13 @@ impl Followers {
             return Err(conflict(name, text));
         }
         let target = self.connection_of(&follower)?;
+        // Store the warning first, so that a crash cannot leave a skipped row without it. The schema check covers DDL.
+        let is_about_rows = |it: &Diagnostic| ROW_FAILURES.iter().any(|row| row.code == it.code);
+        if status.diagnostic.as_ref().is_some_and(is_about_rows) {
+            let reason = format!("a row change was skipped at {:.0}", Timestamp::now());
+            let mark = self.state().mark_unverified(name, &reason);
+            self.sources.change_spec(mark).await?;
+        }
         let Some(skipped) = repair::request_skip(&target, &follower.log_id()).await? else {
             let text = format!(
                 "replica {name} has not halted at a statement or change that can be skipped"

@@ -53,6 +53,7 @@ async fn skip_leaves_out_one_statement_or_change_and_nothing_else() -> Result<()
     pair.replica.until(A, "(2,two)(3,three)(4,four)").await?;
     let recorded = "SELECT string_agg(code, ' ' ORDER BY id) FROM pgcapture.conflicts";
     assert_eq!(pair.replica.value(recorded).await?, "PGC-A10 PGC-A06");
+    pair.until("following", "a row change was skipped").await?;
 
     source.sql("DELETE FROM a WHERE id = 1").await?;
     until_halted(node, "r1", "PGC-A06").await.map(drop)
