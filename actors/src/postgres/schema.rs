@@ -21,6 +21,8 @@ use super::{
 
 const ENTRIES: &str = include_str!("schema/entries.sql");
 
+const QUERIES: &str = include_str!("schema/queries.sql");
+
 const BEFORE_PROBES: &str = include_str!("schema/before_probes.sql");
 
 const OPERATOR_PATH: &str = include_str!("schema/operator_path.sql");
@@ -67,18 +69,21 @@ pub enum Scope<'a> {
     Tables(&'a [TableName]),
 }
 
-/// Reads a schema. Inside a transaction, it changes `search_path`,
+/// Reads a schema, and locks each table only briefly. Inside a transaction, it changes `search_path`,
 /// `quote_all_identifiers`, `lock_timeout` and the output formats until that transaction ends.
 ///
 /// # Errors
 ///
 /// SQLSTATE 55P03 while another transaction holds an exclusive lock on a table.
 pub async fn read(connection: &mut Connection, scope: Scope<'_>) -> Result<Schema, PgError> {
-    let tables = match scope {
-        Scope::Whole => "NULL".to_owned(),
+    let (queries, tables) = match scope {
+        Scope::Whole => (QUERIES, "NULL".to_owned()),
         Scope::Tables(tables) => {
             let names = tables.iter().map(|it| quote_literal(&sql_name(it)));
-            format!("ARRAY[{}]", names.collect::<Vec<_>>().join(", "))
+            (
+                "",
+                format!("ARRAY[{}]", names.collect::<Vec<_>>().join(", ")),
+            )
         }
     };
     let tablespaces = format!("{SETTINGS}; {TABLESPACES}");
@@ -86,7 +91,8 @@ pub async fn read(connection: &mut Connection, scope: Scope<'_>) -> Result<Schem
     let tablespaces = tablespaces.iter().map(Row::value);
     let tablespaces = tablespaces.collect::<Result<Vec<String>, _>>()?;
     let mut schema = Schema::new(connection.server_version() / 10_000, &tablespaces);
-    let sql = format!("{SETTINGS};\n{}", ENTRIES.replacen("$tables", &tables, 1));
+    let entries = ENTRIES.replacen("$tables", &tables, 1);
+    let sql = format!("{SETTINGS};\n{queries};\n{entries}");
     for row in connection.simple_query(&sql).await? {
         // An object that is being dropped may have no identity.
         let identity: Option<String> = row.get("identity")?;

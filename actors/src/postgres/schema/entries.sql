@@ -8,6 +8,8 @@
 -- with an array of quoted table names, or with NULL for the whole schema.
 WITH
 scope (tables) AS (SELECT $tables::text[]),
+-- The result of queries.sql, which runs only for the whole schema. An object that is newer than that is printed here.
+printed (texts) AS MATERIALIZED (SELECT current_setting('pgcapture.printed')::jsonb FROM scope WHERE tables IS NULL),
 schemas AS (
     SELECT oid FROM pg_namespace WHERE nspname !~ '^(pg_.*|information_schema|pgcapture)$'
 ),
@@ -226,9 +228,11 @@ expressions (kind, identity, part, aspect, list, probe_from) AS (
     UNION ALL SELECT kind, identity, part, 'condition', pg_get_expr(conbin, conrelid), probe_from FROM constraints
     UNION ALL SELECT kind, identity, part, 'condition', condition, format(' FROM %1$s old, %1$s new', tgrelid::regclass)
         FROM triggers
-    UNION ALL SELECT kind, identity, 'policy ' || quote_ident(polname), aspect, pg_get_expr(tree, polrelid), probe_from
-        FROM relations r JOIN pg_policy ON polrelid = r.oid,
+    UNION ALL SELECT kind, identity, 'policy ' || quote_ident(polname), aspect,
+            coalesce((TABLE printed) ->> (aspect || p.oid), pg_get_expr(tree, polrelid)), probe_from
+        FROM relations r JOIN pg_policy p ON polrelid = r.oid,
             LATERAL (VALUES ('USING', polqual), ('WITH CHECK', polwithcheck)) v (aspect, tree)
+        WHERE EXISTS (TABLE printed)
     UNION ALL SELECT kind, identity, '', 'partition expression', pg_get_expr(partexprs, partrelid), probe_from
         FROM relations r JOIN pg_partitioned_table ON partrelid = r.oid
     UNION ALL SELECT kind, identity, '', 'expression', pg_get_expr(stxexprs, stxrelid), ' FROM ONLY ' || stxrelid::regclass
@@ -286,18 +290,21 @@ facts (kind, identity, part, aspect, definition, probe, boundary) AS MATERIALIZE
         format('CREATE TEMP VIEW pgcapture_probe AS SELECT ROW(%s) IS NULL AS probe%s', list, probe_from), NULL
         FROM expressions
     UNION ALL SELECT kind, identity, '', 'query', query, 'CREATE TEMP VIEW pgcapture_probe AS ' || query, NULL
-        FROM relations, pg_get_viewdef(oid) query WHERE relkind IN ('v', 'm')
+        FROM relations, coalesce((TABLE printed) ->> ('view' || oid), pg_get_viewdef(oid)) query WHERE relkind IN ('v', 'm')
     UNION ALL SELECT kind, identity, 'rule ' || quote_ident(rulename), 'action', rule,
         format('CREATE TEMP TABLE pgcapture_probe (LIKE %s); %s', identity, regexp_replace(rule,
             '^CREATE RULE (?:"[^"]*")+ AS[[:space:]]+ON ([A-Z]+) TO (?:"[^"]*"|[.])+',
             E'CREATE RULE probe AS ON \\1 TO pg_temp.pgcapture_probe')), NULL
-        FROM relations r JOIN pg_rewrite w ON ev_class = r.oid AND ev_type <> '1', pg_get_ruledef(w.oid) rule
+        FROM relations r JOIN pg_rewrite w ON ev_class = r.oid AND ev_type <> '1',
+            coalesce((TABLE printed) ->> ('rule' || w.oid), pg_get_ruledef(w.oid)) rule
+        WHERE EXISTS (TABLE printed)
     UNION ALL SELECT kind, identity, part, 'operators and functions', string_agg(name, ', ' ORDER BY name), NULL, NULL
         FROM bindings GROUP BY kind, identity, part
     -- The body qualifies its parameters with the name of the function.
     UNION ALL SELECT kind, identity, '', 'body', body, concat('CREATE ', kind, ' pg_temp.', quote_ident(proname), '(',
             pg_get_function_arguments(oid), ')', ' RETURNS ' || pg_get_function_result(oid), ' LANGUAGE sql ', body), NULL
-        FROM functions, pg_get_function_sqlbody(oid) body WHERE prosqlbody IS NOT NULL
+        FROM functions, coalesce((TABLE printed) ->> ('body' || oid), pg_get_function_sqlbody(oid)) body
+        WHERE prosqlbody IS NOT NULL AND EXISTS (TABLE printed)
     UNION ALL SELECT kind, identity, '', aspect, definition, NULL, boundary FROM relations r, LATERAL (VALUES
         ('column order', CASE WHEN relkind <> 'S' THEN (SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum)
             FROM pg_attribute WHERE attrelid = r.oid AND attnum > 0 AND NOT attisdropped) END, NULL),
