@@ -111,6 +111,8 @@ pub(super) async fn run(
     status.send_modify(|status| {
         status.state = ApplyState::Applying;
         status.applied = Some(position.checkpoint);
+        status.resumed_at = status.applied;
+        status.resume_count += 1;
         status.commit_time = position.commit_time;
         status.has_stale_tables = life.writer.has_stale;
     });

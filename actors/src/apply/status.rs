@@ -19,6 +19,9 @@ pub struct ApplyStatus {
     /// The position that survives a crash of the target, so that earlier changes may be discarded
     /// elsewhere. Trails `applied` by up to one second.
     pub durable: Option<Checkpoint>,
+    /// The position that the latest session found on the target, and the number of sessions that have got that far.
+    pub resumed_at: Option<Checkpoint>,
+    pub resume_count: u64,
     /// Source commit time of the last applied transaction. Zero if unknown.
     pub commit_time: PgTime,
     /// Time between that transaction's commit on the source and its commit on the target.

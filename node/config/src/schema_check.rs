@@ -21,7 +21,9 @@ impl Default for SchemaCheck {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the schema check needs an interval from 1s to 24h, such as 5m, or the word off")]
+#[error(
+    "the schema check needs an interval from 1s to 24h with one unit, such as 90m, or the word off"
+)]
 pub struct InvalidSchemaCheck;
 
 impl FromStr for SchemaCheck {

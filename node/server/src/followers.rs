@@ -10,6 +10,7 @@ mod hosted;
 mod meters;
 mod operations;
 mod repair;
+mod rewinds;
 mod schema_watch;
 mod spec;
 mod status;
@@ -25,6 +26,7 @@ use pgcapture_actors::{consensus::Consensus, cursors::CursorStore, postgres};
 use pgcapture_cluster::routes::Routes;
 use pgcapture_config::config::Config;
 use pgcapture_engine::cluster::{Follower, State};
+use tokio::sync::Semaphore;
 
 use self::status::Running;
 pub use self::{
@@ -37,6 +39,9 @@ use crate::{
     sources::{Secrets, SourceError, Sources},
 };
 
+/// Maximum number of schema checks that run at once. A node starts all its replicas together, so their checks are due together.
+const SCHEMA_CHECKS_MAX: usize = 2;
+
 /// Manages the logical replicas on this node.
 #[derive(Debug)]
 pub struct Followers {
@@ -46,6 +51,7 @@ pub struct Followers {
     sources: Arc<Sources>,
     secrets: Secrets,
     running: JobTable<Running>,
+    schema_checks: Arc<Semaphore>,
 }
 
 impl Followers {
@@ -65,6 +71,7 @@ impl Followers {
             sources,
             secrets: Secrets::of_replicas(config),
             running: JobTable::default(),
+            schema_checks: Arc::new(Semaphore::new(SCHEMA_CHECKS_MAX)),
         }
     }
 

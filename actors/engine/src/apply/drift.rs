@@ -90,11 +90,17 @@ impl DriftTracker {
         (self.failure_count >= FAILURES_MAX).then(|| Drift::Unchecked(excerpt(cause).into_owned()))
     }
 
+    /// Returns whether the latest comparison has failed.
+    #[must_use]
+    pub const fn is_failing(&self) -> bool {
+        self.failure_count > 0
+    }
+
     /// Returns whether another comparison is needed even if neither catalog has changed.
     #[must_use]
     pub fn needs_comparison(&self) -> bool {
         let mut sightings = self.found.iter().flat_map(BTreeMap::values);
-        self.failure_count > 0 || sightings.any(|it| it.evidence < EVIDENCE_NEEDED)
+        self.is_failing() || sightings.any(|it| it.evidence < EVIDENCE_NEEDED)
     }
 
     /// Returns whether the latest comparison found any difference, confirmed or not.

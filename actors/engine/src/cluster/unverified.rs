@@ -3,12 +3,16 @@
 //! The reason is an option of the replica, so it outlasts restarts and failovers. Only a complete verification removes it.
 
 use super::{follower::ConflictRule, spec::SpecChange, state::State};
+use crate::lsn::Lsn;
 
 /// Option that holds the reason why the replica may differ, as a clause for messages to the operator.
 const UNVERIFIED: &str = "unverified";
 /// Option that is set while the source's DDL is not captured. Its value is the direction of replication: `reverse` for
 /// an upgrade's replica after the cutover, otherwise `forward`.
 const DDL_OFF: &str = "ddl-off";
+/// Option that holds a change log position after the replica's latest recopy or repair. Applying the change log again does
+/// not repeat such a correction.
+const CORRECTED_BEFORE: &str = "corrected-before";
 
 impl State {
     /// Returns why a replica may differ from its source.
@@ -20,7 +24,8 @@ impl State {
     /// Returns whether a logical replica may differ from its source even when it is caught up. Returns false if
     /// `replica` is not a logical replica.
     ///
-    /// A replica may differ if it skips conflicts, has its own table list, receives no DDL or is marked as unverified.
+    /// A replica may differ if it skips conflicts, has its own table list, receives no DDL, has another schema or is
+    /// marked as unverified.
     #[must_use]
     pub fn may_differ(&self, replica: &str) -> bool {
         let has = |option| self.replica_option(replica, option).is_some();
@@ -29,6 +34,7 @@ impl State {
                 || !it.tables.is_empty()
                 || has(DDL_OFF)
                 || has(UNVERIFIED)
+                || self.schema_differences(replica).is_some()
         })
     }
 
@@ -47,6 +53,27 @@ impl State {
         let reason = self.unverified_reason(replica)?;
         self.replica_change(replica, &[(UNVERIFIED, None)])
             .filter(|_| before.unverified_reason(replica) == Some(reason))
+    }
+
+    /// Returns the spec change that records a correction of a replica whose position is before `end`.
+    #[must_use]
+    pub fn mark_corrected(&self, replica: &str, end: Lsn) -> Option<SpecChange> {
+        self.replica_change(replica, &[(CORRECTED_BEFORE, Some(&end.to_string()))])
+    }
+
+    /// Returns the spec change that marks a replica as unverified, if it may have lost a correction by going back to `position`.
+    #[must_use]
+    pub fn mark_rewound(&self, replica: &str, position: Lsn, now: &str) -> Option<SpecChange> {
+        let end: Lsn = self
+            .replica_option(replica, CORRECTED_BEFORE)?
+            .parse()
+            .ok()?;
+        let reason = format!(
+            "it was found at an earlier position at {now}, so a restore or failover may have undone a recopy or repair"
+        );
+        let options = [(CORRECTED_BEFORE, None), (UNVERIFIED, Some(&*reason))];
+        self.replica_change(replica, &options)
+            .filter(|_| position < end)
     }
 
     /// Returns the spec change, if any, that records whether the source's DDL is captured at `now`.
@@ -115,6 +142,21 @@ mod tests {
         let verified = state.mark_verified("r1", &state).unwrap();
         state.change_spec(verified).unwrap();
         assert!(state.specs.is_empty() && !state.may_differ("r1"));
+    }
+
+    #[test]
+    fn only_going_back_before_a_correction_needs_a_verification() {
+        let mut state = state(PROTOCOL_JOB_SPECS);
+        assert!(state.mark_rewound("r1", Lsn(1), "1").is_none());
+        // After a switchover, a position has an incarnation.
+        let [before, end] = [9, 10].map(|lsn| Lsn(lsn).in_incarnation(2));
+        let corrected = state.mark_corrected("r1", end).unwrap();
+        state.change_spec(corrected).unwrap();
+        assert!(state.mark_rewound("r1", end, "2").is_none() && !state.may_differ("r1"));
+        let rewound = state.mark_rewound("r1", before, "3").unwrap();
+        state.change_spec(rewound).unwrap();
+        assert!(state.unverified_reason("r1").unwrap().contains("at 3"));
+        assert!(state.mark_rewound("r1", before, "4").is_none());
     }
 
     #[test]

@@ -193,9 +193,10 @@ pub const POSITION_CHANGED: ErrorCode = ErrorCode {
 pub const UNVERIFIED: ErrorCode = ErrorCode {
     code: "PGC-A19",
     title: "a logical replica may differ from its source",
-    text: "The source's DDL was not captured for a time, `replica skip` has omitted a row change, or a publication omitted \
-           changes and the replica could not be asked to copy those tables again. The replica continues to apply changes. \
-           The warning stays until a verification of all tables and the schema finds no difference.",
+    text: "The source's DDL was not captured for a time, `replica skip` has omitted a row change, a restore or failover \
+           of the replica may have undone a recopy or repair, or a publication omitted changes and the replica could not \
+           be asked to copy those tables again. The replica continues to apply changes. The warning stays until a \
+           verification of all tables and the schema finds no difference.",
     next: "run any missing DDL on the replica, then `pgcapture replica verify NAME --repair`; resync the sinks that were dumped from it meanwhile",
 };
 
@@ -226,6 +227,6 @@ pub const SCHEMA_UNCHECKED: ErrorCode = ErrorCode {
     title: "the schema of a logical replica cannot be checked",
     text: "The periodic schema check has failed 12 times in a row, so a difference could go unnoticed. The usual cause is \
            a table that stays locked. The replica continues to apply changes.",
-    next: "remove the cause that the message names; to do without the check, run \
+    next: "end the transaction or fix the error that the message names; to do without the check, run \
            `pgcapture replica set NAME --schema-check off`",
 };

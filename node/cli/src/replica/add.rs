@@ -27,6 +27,8 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const UNKNOWN: &str = "unknown";
+/// clap ignores `requires = "follow"` if one of these options is given, because they conflict with `--follow`.
+const DUMP_SOURCE_OPTIONS: [&str; 4] = ["kind", "max_ranges", "max_lag", "rate"];
 
 /// Arguments of `replica add`.
 #[derive(Args, Debug)]
@@ -52,7 +54,7 @@ pub struct AddArgs {
     #[arg(long, value_name = "REF")]
     password: Option<String>,
     /// Copy the source to this database, which must be empty, then apply every later change to it.
-    #[arg(long, conflicts_with_all = ["kind", "max_ranges", "max_lag", "rate"])]
+    #[arg(long, conflicts_with_all = DUMP_SOURCE_OPTIONS)]
     follow: bool,
     /// Tables or table patterns to replicate, such as 'public.*' (default: all captured tables).
     #[arg(long, value_name = "TABLE", value_delimiter = ',', requires = "follow")]
@@ -65,7 +67,7 @@ pub struct AddArgs {
     #[arg(long, value_enum, requires = "follow")]
     on_conflict: Option<OnConflict>,
     /// How often to compare the replica's schema with the source's, from 1s to 24h, or `off` (default: 5m).
-    #[arg(long, value_name = "INTERVAL", requires = "follow")]
+    #[arg(long, value_name = "INTERVAL", requires = "follow", conflicts_with_all = DUMP_SOURCE_OPTIONS)]
     schema_check: Option<SchemaCheck>,
     /// Do not wait for the initial copy to finish.
     #[arg(long, requires = "follow")]

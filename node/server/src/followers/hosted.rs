@@ -77,6 +77,7 @@ impl Followers {
             status: status_tx,
             copy: copy_tx,
             gate: Default::default(),
+            schema_checks: Arc::clone(&self.schema_checks),
         };
         let (uncaptured_tx, uncaptured) = watch::channel(Vec::new());
         let poller = catalog::CatalogPoller {

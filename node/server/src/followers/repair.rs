@@ -9,12 +9,14 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use pgcapture_actors::{
     agent::Diagnostic,
+    log::ChangeLog as _,
     postgres::{Connection, Replication, apply::repair, catalog},
 };
 use pgcapture_engine::{
     cluster::{ConflictRule, Follower, FollowerAction, PROTOCOL_CONFLICT_RULE},
     codes::{self, ErrorCode, apply},
     dump::TableName,
+    lsn::Lsn,
     tables::pattern::TablePattern,
 };
 
@@ -106,6 +108,9 @@ impl Followers {
                 absent.push(table.to_string());
             }
         }
+        if absent.len() < tables.len() {
+            self.mark_corrected(follower).await?;
+        }
         // A running applier is restarted too, so that the replica's state shows the copy at once.
         if absent.len() < tables.len() && !self.state().follower(name)?.is_paused {
             self.act(name, FollowerAction::Resume).await?;
@@ -118,6 +123,15 @@ impl Followers {
             text: format!("replica {name} has no table {}", absent.join(", ")),
             next: "create the table on the replica, then run the command again for it".to_owned(),
         })
+    }
+
+    /// Records that a replica has just been corrected, or has stored a request for that.
+    pub(super) async fn mark_corrected(&self, follower: &Follower) -> Result<(), SourceError> {
+        let tail = *self.routes.log(&follower.source).tail().borrow();
+        let after_last = tail.last.map(|it| Lsn(it.lsn.0.saturating_add(1)));
+        let end = tail.resume_lsn.max(after_last.unwrap_or_default());
+        let change = self.state().mark_corrected(&follower.name, end);
+        self.sources.change_spec(change).await
     }
 
     /// Changes how a replica handles conflicts. A halted replica retries with the new rule.

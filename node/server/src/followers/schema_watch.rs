@@ -21,6 +21,7 @@ use pgcapture_config::schema_check::SchemaCheck;
 use pgcapture_engine::{
     apply::{
         drift::{Drift, DriftTracker},
+        schema::unquoted,
         verify::SchemaDifference,
     },
     cluster::{Follower, State},
@@ -30,7 +31,7 @@ use pgcapture_engine::{
     slot::history::History,
 };
 use tokio::{
-    sync::watch,
+    sync::{Semaphore, watch},
     time::{sleep, timeout},
 };
 
@@ -78,6 +79,8 @@ pub(super) struct SchemaWatch {
     pub(super) target: Config,
     pub(super) log: Arc<dyn ChangeLog>,
     pub(super) status: watch::Receiver<FollowerStatus>,
+    /// Shared by all replicas of the node, and never closed.
+    pub(super) permits: Arc<Semaphore>,
 }
 
 impl SchemaWatch {
@@ -117,6 +120,7 @@ impl SchemaWatch {
         let mut progress = Progress::default();
         loop {
             sleep(progress.tracker.pause(interval, self.has_warning())).await;
+            let _permit = self.permits.acquire().await;
             if !self.is_keeping_up() {
                 continue;
             }
@@ -167,13 +171,17 @@ impl SchemaWatch {
         }
         let tables = inputs.tables.as_deref();
         let scope = tables.map_or(Scope::Whole, Scope::Tables);
+        // A concurrent detach adds a constraint to its partition at once, but reaches the replica only when it ends.
+        let detaches = catalog::unfinished_detaches(source.connection()).await?;
+        let detaching = Vec::from_iter(detaches.iter().map(|(partition, _)| unquoted(partition)));
         let schema = source.read(scope).await?;
         let end = catalog::current_flush_lsn(source.connection()).await?;
         self.wait_for_replica(&mut replica, end).await?;
         let mut differences = replica.differences(&schema, scope).await?;
         SchemaDifference::remove_allowed(&mut differences, tables);
         let is_partial = self.state().is_of_partial_upgrade(&self.follower);
-        differences.retain(|it| !it.is_accepted(is_partial));
+        differences
+            .retain(|it| !it.is_accepted(is_partial) && !detaching.contains(&it.key.identity));
         let is_quiet =
             is_reported && fingerprint(source.connection()).await? == inputs.source_fingerprint;
         let drift = progress.tracker.record(differences, is_quiet);
@@ -214,7 +222,13 @@ impl SchemaWatch {
 
     fn note_failure(&self, progress: &mut Progress, cause: &str) -> Option<Drift> {
         let replica = self.follower.name.as_str();
-        tracing::debug!(replica, cause, "the schema check of a replica has failed");
+        if !progress.tracker.is_failing() {
+            tracing::info!(
+                replica,
+                cause,
+                "the schema check of a replica has failed, and will be repeated"
+            );
+        }
         progress.tracker.record_failure(cause)
     }
 

@@ -10,7 +10,7 @@ use pgcapture_actors::{
 use pgcapture_engine::{
     apply::{
         drift::Drift,
-        verify::{SchemaReport, Verification, VerifyOptions, VerifyProgress},
+        verify::{SchemaReport, Verification, VerifyOptions, VerifyProgress, VerifyResult},
     },
     cluster::Follower,
     codes::{ErrorCode, verify as codes},
@@ -92,6 +92,14 @@ impl Followers {
         let found = Box::pin(verifier.run()).await;
         let found = found.map_err(|error| rejected(error.error_code(), with_causes(&error)))?;
         log_result(name, &found);
+        let has_repaired = found
+            .tables
+            .iter()
+            .any(|it| it.result == VerifyResult::Repaired);
+        // An operator may have corrected an unverified replica manually.
+        if has_repaired || before.unverified_reason(name).is_some() {
+            self.mark_corrected(&follower).await?;
+        }
         if is_complete && found.is_equal() {
             self.sources
                 .change_spec(self.state().mark_verified(name, &before))

@@ -30,12 +30,13 @@ use pgcapture_engine::{
     slot::fence::SessionOwner,
 };
 use tokio::{
-    sync::watch,
+    sync::{Semaphore, watch},
     time::{sleep, timeout},
 };
 
 use super::{
     fence_watch::watch_fence,
+    rewinds::RewindWatch,
     schema_watch::SchemaWatch,
     spec::{patterns, scope},
     status::{FollowerState, FollowerStatus},
@@ -81,6 +82,7 @@ pub(super) struct Worker {
     pub(super) memory: MemoryBudget,
     /// Lets verification pause the applier at a given position.
     pub(super) gate: Gate,
+    pub(super) schema_checks: Arc<Semaphore>,
     pub(super) status: watch::Sender<FollowerStatus>,
     pub(super) copy: watch::Sender<CopyProgress>,
 }
@@ -249,6 +251,31 @@ impl Worker {
         removed.map_err(|error| diagnostic(error.error_code, error.to_string()))
     }
 
+    async fn committed_position(
+        &self,
+        id: &SubscriptionId,
+    ) -> Result<Option<Checkpoint>, Diagnostic> {
+        let cursor = self.cursors.load(id).await;
+        let cursor = cursor.map_err(|error| diagnostic(error.error_code, error.to_string()))?;
+        Ok(cursor.map(|it| it.low_watermark))
+    }
+
+    /// Returns `false` if this must be repeated before the subscription moves.
+    async fn observe_rewind(&self, rewinds: &mut RewindWatch, status: &ApplyStatus) -> bool {
+        let (state, replica) = (
+            Arc::clone(&self.consensus.state().borrow()),
+            &self.follower.name,
+        );
+        let observed = rewinds
+            .observe(&self.sources, &state, replica, status)
+            .await;
+        if let Err(error) = &observed {
+            let code = error.error_code().code;
+            tracing::warn!(replica, code, %error, "cannot store that a replica may have lost a correction");
+        }
+        observed.is_ok()
+    }
+
     fn is_of_upgrade(&self) -> bool {
         let state = self.consensus.state();
         let state = state.borrow();
@@ -263,12 +290,14 @@ impl Worker {
             target: self.target()?,
             log: Arc::<RoutedLog>::clone(&self.log),
             status: self.status.subscribe(),
+            permits: Arc::clone(&self.schema_checks),
         })
     }
 
     /// Applies changes from the change log.
     async fn follow(&self) -> Result<Infallible, Diagnostic> {
         let subscription = self.subscription()?;
+        let mut rewinds = RewindWatch::new(self.committed_position(&subscription).await?);
         let mut log: Arc<dyn ChangeLog> = self.gate.wrap(Arc::<RoutedLog>::clone(&self.log));
         if !self.follower.tables.is_empty() {
             log = selected(log, patterns(&self.follower));
@@ -312,7 +341,8 @@ impl Worker {
             // After a restore the replica is ahead of the change log. The subscription must stay
             // behind until the agent has compared it with the slot and has passed any gap.
             let is_logged = |at: &Checkpoint| at.lsn < tail.resume_lsn || Some(*at) <= tail.last;
-            let durable = now.durable.filter(is_logged);
+            let is_observed = self.observe_rewind(&mut rewinds, &now).await;
+            let durable = now.durable.filter(|at| is_observed && is_logged(at));
             if let Some(durable) = durable.filter(|durable| committed < Some(*durable)) {
                 // On failure, the next poll retries. Until then, the change log retains more than
                 // necessary.

@@ -7,7 +7,10 @@ use std::{mem, time::Duration};
 
 use pgcapture_actors::{clock, postgres::upgrade::Database};
 use pgcapture_engine::{
-    apply::pool_route::{PoolEnding, Route},
+    apply::{
+        drift::Drift,
+        pool_route::{PoolEnding, Route},
+    },
     backoff::Backoff,
     cluster::{OperatorMessage, Pooler, Switchover, SwitchoverStep},
     codes::{apply::UNTRUSTED_OWNER, upgrade as codes},
@@ -228,11 +231,15 @@ impl Upgrades {
             let forgotten: Result<(), _> = forgotten.into_iter().collect();
             forgotten.map_err(SourceError::of_secret)
         };
+        // Its text would describe the databases in their former roles.
+        let drift = self.state().record_drift(&replica.name, &Drift::None);
+        let drift = self.sources.change_spec(drift.filter(|_| has_moved));
         let what = format!("slot \"{}\" of {}", source.slot, replica.url);
         let left = [
             try_cleanup(&what, Box::pin(slot)).await,
             try_cleanup("the fence triggers", Box::pin(triggers)).await,
             try_cleanup("a copy of a password", passwords).await,
+            try_cleanup("the warning of the schema check", drift).await,
         ];
         left.into_iter().flatten().collect()
     }

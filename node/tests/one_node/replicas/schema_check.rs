@@ -57,6 +57,7 @@ async fn a_warning_outlasts_a_restart_and_ends_with_a_verification_or_the_settin
         "replica set r1 # 2: --schema-check
          replica set r1 --schema-check 0s # 2: from 1s to 24h
          {ADD} --schema-check never # 2: or the word off
+         replica add d --source shop --url $REPLICA --kind source --schema-check 1s # 2: cannot be used with
          replica set r1 --schema-check 1s"
     ))
     .await?;
@@ -93,28 +94,64 @@ async fn a_warning_outlasts_a_restart_and_ends_with_a_verification_or_the_settin
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_check_gives_way_to_a_migration_and_warns_if_it_keeps_failing() -> Result<()> {
-    let schema = format!("{SCHEMA}; CREATE VIEW both_tables AS SELECT FROM done, t");
-    let pair = Pair::of(&schema, "").await?;
+async fn a_blocked_check_holds_no_other_lock_and_names_the_blocker_on_each_major() -> Result<()> {
+    let queries = "CREATE VIEW early AS TABLE done; \
+         CREATE RULE copies AS ON DELETE TO done DO ALSO SELECT FROM done; \
+         CREATE POLICY own ON done USING (EXISTS (TABLE done)); \
+         CREATE FUNCTION last_id() RETURNS int RETURN (SELECT max(id) FROM done); \
+         ALTER TABLE t ADD CHECK (id > 0)";
+    let pair = Pair::of(&format!("{SCHEMA}; {queries}"), "").await?;
     pair.follow("--whole-schema --schema-check off").await?;
     let (source, node) = (&pair.harness.server, &pair.harness.node);
-    // The check locks `done`, and then waits for `t`.
+    // The check prints the four queries on `done`, and then waits for `t` to print its constraint.
     let migration = source.session("postgres").await?;
     migration.sql("BEGIN; LOCK t").await?;
     node.run("replica set r1 --schema-check 1s").await?;
-    let other = source.session("postgres").await?;
-    until("the check to cancel its own statement", async || {
-        let locked = other.sql("BEGIN; LOCK done; COMMIT").await;
-        locked.map_err(|error| format!("{error:#}"))?;
-        let is_cancelled = source.log().contains("statement due to user request");
-        is_cancelled.then_some(()).ok_or_else(|| node.log_tail())
-    })
-    .await?;
-    pair.until("following", "a table of the source is locked")
+    let locks = "SELECT string_agg(DISTINCT relation::regclass::text, ' ') FROM pg_locks JOIN pg_stat_activity USING (pid) \
+         WHERE application_name = 'pgcapture/schema-check' AND relation >= 16384 HAVING bool_or(NOT granted)";
+    let observer = source.session("postgres").await?;
+    let locked = until("the check to wait", async || {
+        match observer.value(locks).await {
+            Ok(tables) if !tables.is_empty() => Ok(tables),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    assert_eq!(locked.await?, "t");
+    pair.until("following", "has locked public.t on the source")
         .await?;
     node.run("cluster health # PGC-A22").await?;
     migration.sql("COMMIT").await?;
-    until_no_warning(&pair).await
+    until_no_warning(&pair).await?;
+    let other = "CREATE OR REPLACE FUNCTION last_id() RETURNS int RETURN (SELECT min(id) FROM done); \
+         ALTER POLICY own ON done USING (NOT EXISTS (TABLE done)); \
+         CREATE OR REPLACE RULE copies AS ON DELETE TO done DO ALSO SELECT id FROM done; \
+         CREATE OR REPLACE VIEW early AS SELECT * FROM done WHERE id > 0";
+    pair.replica.sql(other).await?;
+    pair.until("following", "; and 1 more").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_that_is_being_detached_is_no_difference() -> Result<()> {
+    let partitioned = "CREATE TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id); \
+         CREATE TABLE \"P1\" PARTITION OF p FOR VALUES IN (1); CREATE INDEX by_v ON t (v)";
+    let pair = Pair::of(&format!("{SCHEMA}; {partitioned}"), "").await?;
+    pair.follow("--whole-schema --schema-check off").await?;
+    let (source, node) = (&pair.harness.server, &pair.harness.node);
+    let (reader, migration) =
+        tokio::try_join!(source.session("postgres"), source.session("postgres"))?;
+    reader.sql("BEGIN; TABLE p").await?;
+    let detach = migration.sql("ALTER TABLE p DETACH PARTITION \"P1\" CONCURRENTLY");
+    let check = async {
+        let pending = "SELECT count(*) FROM pg_inherits WHERE inhdetachpending";
+        source.until(pending, "1").await?;
+        // A real difference shows when the check has run.
+        pair.replica.sql("DROP INDEX by_v").await?;
+        node.run("replica set r1 --schema-check 1s").await?;
+        let only = "source's: index by_v of table public.t is missing in the replica\"";
+        pair.until("following", only).await?;
+        reader.sql("COMMIT").await
+    };
+    tokio::try_join!(detach, check).map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

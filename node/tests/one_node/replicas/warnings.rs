@@ -1,6 +1,6 @@
-//! A source warns when an administrator's statement keeps changes from reaching its replicas.
+//! A source or a replica warns when an administrator's action keeps changes from reaching the replica, or undoes them.
 
-use pgcapture_harness::{Result, Server};
+use pgcapture_harness::{Link, Result, Server};
 
 use super::pair::{ADD, Pair};
 use crate::T;
@@ -113,5 +113,33 @@ async fn the_checks_name_another_locale_unpublished_data_and_missing_privileges(
     ] {
         assert!(checks.contains(error), "{checks}");
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_warns_when_a_failover_has_undone_a_repair() -> Result<()> {
+    let schema = format!("{T}; INSERT INTO t VALUES (1, 'right')");
+    let mut pair = Pair::of(&schema, "").await?;
+    let link = Link::to(pair.replica.port())?;
+    pair.harness.node.set("REPLICA", &link.url("postgres"));
+    pair.follow("").await?;
+    pair.replica.sql("UPDATE t SET v = 'wrong'").await?;
+    let standby = pair.replica.standby().await?;
+    standby.caught_up(&pair.replica).await?;
+    standby.promote().await?;
+
+    let (source, node) = (&pair.harness.server, &pair.harness.node);
+    node.run("replica verify r1 --repair # repaired").await?;
+    let before = node.json("consumer show shop/replica:r1").await?["floor"].clone();
+    source.sql("INSERT INTO t VALUES (2)").await?;
+    node.until("consumer show shop/replica:r1", |it| it["floor"] != before)
+        .await?;
+    assert!(node.json("replica show r1").await?["trouble"].is_null());
+
+    link.redirect(standby.port()).await?;
+    pair.until("following", "may have undone a recopy or repair")
+        .await?;
+    node.run("replica verify r1 --repair # repaired").await?;
+    assert!(node.json("replica show r1").await?["trouble"].is_null());
     Ok(())
 }
