@@ -138,3 +138,7 @@ def test_repairing_a_halted_replica_whose_conflict_a_monitor_cannot_read(
     eventually(check_copied)
     cluster.run(*command)
     cluster.run("replica", "show", "mirror", "--until=caught-up")
+    operator.open("/")
+    expect(operator.verdict).to_contain_text("a row change was skipped")
+    cluster.run("replica", "verify", "mirror")
+    expect(operator.verdict).not_to_contain_text("a row change was skipped")

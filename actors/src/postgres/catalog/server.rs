@@ -77,7 +77,7 @@ pub async fn server_info(connection: &mut Connection) -> Result<ServerInfo, PgEr
 pub(super) const FLUSH_LSN: &str = "CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
      ELSE pg_current_wal_flush_lsn() END AS flush_lsn";
 
-/// Queries the LSN that [`flush_lsn`] describes.
+/// Queries the WAL flush LSN, or the replay LSN on a standby.
 pub async fn current_flush_lsn(connection: &mut Connection) -> Result<Lsn, PgError> {
     let sql = format!("SELECT {FLUSH_LSN}");
     flush_lsn(&connection.query_one(&sql, &[]).await?)

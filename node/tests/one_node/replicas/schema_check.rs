@@ -7,8 +7,7 @@ use pgcapture_harness::{Result, Server, until};
 use super::pair::{ADD, Pair};
 
 const SCHEMA: &str = "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v text); \
-     CREATE SCHEMA app; CREATE TYPE mood AS ENUM ('sad', 'glad'); \
-     CREATE OPERATOR === (LEFTARG = int, RIGHTARG = int, FUNCTION = int4eq)";
+     CREATE TYPE mood AS ENUM ('sad', 'glad')";
 
 async fn until_no_warning(pair: &Pair) -> Result<()> {
     let node = &pair.harness.node;
@@ -25,19 +24,23 @@ async fn differences_that_the_applier_cannot_notice_are_reported_on_each_major()
     let source = &pair.harness.server;
     pair.replica.sql("CREATE INDEX own ON t (v)").await?;
 
-    // The replica replays the view after another operator has taken the name.
+    // The replica replays the view after a closer overload of its implied operator has been created.
     let slow = source.session("postgres").await?;
-    slow.sql("BEGIN; CREATE VIEW same AS SELECT 1 === 1 AS is_same")
-        .await?;
-    let replace = "ALTER OPERATOR === (int, int) SET SCHEMA app; \
-         CREATE OPERATOR === (LEFTARG = int, RIGHTARG = int, FUNCTION = int4ne)";
-    source.sql(replace).await?;
+    let view = "CREATE OR REPLACE VIEW same AS SELECT 'b'::varchar";
+    slow.sql(&format!(
+        "BEGIN; {view} BETWEEN 'a'::varchar AND 'c'::varchar AS is_inside"
+    ))
+    .await?;
+    let overload = "CREATE FUNCTION never(varchar, varchar) RETURNS bool RETURN false; \
+         CREATE OPERATOR >= (LEFTARG = varchar, RIGHTARG = varchar, FUNCTION = never)";
+    source.sql(overload).await?;
     slow.sql("COMMIT").await?;
     pair.until("following", "view public.same").await?;
     let warned = pair.harness.node.run("cluster health # PGC-A21").await?;
     assert!(!warned.stdout.contains("index own"), "{}", warned.stdout);
-    let correct = "CREATE OR REPLACE VIEW same AS SELECT 1 OPERATOR(app.===) 1 AS is_same";
-    pair.replica.sql(correct).await?;
+    let correct =
+        format!("{view}::text BETWEEN 'a'::varchar::text AND 'c'::varchar::text AS is_inside");
+    pair.replica.sql(&correct).await?;
     until_no_warning(&pair).await?;
 
     source
