@@ -23,6 +23,7 @@ mod config;
 mod connection;
 pub mod copy;
 pub mod ddl;
+mod ddl_guard;
 pub mod ddl_preflight;
 pub mod doctor;
 pub mod dump;

@@ -67,9 +67,9 @@ pub struct Options {
     /// Give that replica a login with `CREATEROLE` instead of a superuser. Needs PostgreSQL 15 or later.
     #[arg(long, requires = "partial_replica")]
     managed_replica: bool,
-    /// Let the node compare the schemas every second. Any warning of that check is a finding.
+    /// Let the node compare the schemas and the rows every second. A difference that it reports is a finding.
     #[arg(long)]
-    schema_check: bool,
+    periodic_checks: bool,
     /// Comma-separated kinds of statements to exclude.
     #[arg(long, value_delimiter = ',')]
     without: Vec<String>,
@@ -132,7 +132,7 @@ impl Experiment for Options {
                 deployment: &mut deployment,
                 report,
                 steps: Vec::new(),
-                checks_schema: self.schema_check,
+                has_periodic_checks: self.periodic_checks,
             };
             let ended = match &script {
                 Some(steps) => Box::pin(round.replay(steps)).await,
@@ -178,8 +178,8 @@ struct Round<'a> {
     report: &'a mut Report,
     /// The steps executed so far.
     steps: Vec<Step>,
-    /// See [`Options::schema_check`].
-    checks_schema: bool,
+    /// See [`Options::periodic_checks`].
+    has_periodic_checks: bool,
 }
 
 impl Round<'_> {
@@ -285,9 +285,9 @@ impl Round<'_> {
     async fn reach(&mut self, milestone: Milestone) -> Result<()> {
         self.steps.push(Step::Reach(milestone));
         Box::pin(self.deployment.reach(milestone)).await?;
-        if self.checks_schema {
-            self.deployment.hasten_schema_check(milestone).await?;
-            self.deployment.check_no_schema_warning()?;
+        if self.has_periodic_checks {
+            self.deployment.hasten_checks(milestone).await?;
+            self.deployment.check_no_reported_difference()?;
         }
         let is_switchover = matches!(milestone, Milestone::Cutover | Milestone::Rollback);
         self.report.switchovers += u64::from(is_switchover);

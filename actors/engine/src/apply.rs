@@ -18,6 +18,7 @@
 //! - [`superusers`] decides which roles may act as the replica's superusers.
 //! - [`muting`] disables the triggers that must not fire.
 //! - [`conflict`] resolves changes that conflict with the replica.
+//! - [`halt`] classifies the errors at which a replica halts.
 //! - [`recovery`] determines how far a promoted standby had applied the change log.
 
 pub mod change;
@@ -66,6 +67,8 @@ pub mod superusers;
 pub mod muting;
 
 pub mod conflict;
+
+pub mod halt;
 
 pub mod recovery;
 

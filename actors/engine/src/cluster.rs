@@ -24,6 +24,7 @@ mod publication_baseline;
 mod readers;
 mod replica_options;
 mod required_ddl;
+mod row_check;
 mod schema_check;
 mod switch_report;
 mod unfencing;

@@ -157,6 +157,9 @@ impl Attempt<'_> {
         let Writer {
             options, session, ..
         } = &mut self.writer;
+        if options.is_full_copy() {
+            session.guard_ddl().await?;
+        }
         let skips = session.skips(&options.id, self.last_read).await?;
         if options.on_conflict != OnConflict::Halt || !skips.is_empty() {
             session.prepare_conflicts().await?;

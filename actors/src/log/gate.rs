@@ -10,7 +10,7 @@ use pgcapture_engine::{
     log::batch::{Batch, EntryKind},
     lsn::Lsn,
 };
-use tokio::sync::{Mutex, OwnedMutexGuard, watch};
+use tokio::sync::{Mutex, Notify, OwnedMutexGuard, watch};
 
 use super::{ChangeLog, LogError, LogReader, view::View};
 
@@ -19,6 +19,9 @@ use super::{ChangeLog, LogError, LogReader, view::View};
 pub struct Gate {
     limit: watch::Sender<Option<Lsn>>,
     lock: Arc<Mutex<()>>,
+    /// Locked while background work has the guard.
+    background: Arc<Mutex<()>>,
+    preemption: Arc<Notify>,
 }
 
 impl Gate {
@@ -51,6 +54,30 @@ impl Gate {
             _lock: Arc::clone(&self.lock).try_lock_owned().ok()?,
             limit: self.limit.clone(),
         })
+    }
+
+    /// Like [`Self::try_acquire`], but first cancels the work of [`Self::run_in_background`].
+    pub async fn acquire(&self) -> Option<GateGuard> {
+        let _background = match self.background.try_lock() {
+            Ok(background) => background,
+            Err(_taken) => {
+                self.preemption.notify_one();
+                self.background.lock().await
+            }
+        };
+        self.try_acquire()
+    }
+
+    /// Runs `work` with the guard. Returns `None` if the guard is taken, or if [`Self::acquire`] has cancelled the work.
+    pub async fn run_in_background<F: Future>(
+        &self,
+        work: impl FnOnce(GateGuard) -> F,
+    ) -> Option<F::Output> {
+        let _background = self.background.try_lock().ok()?;
+        tokio::select! {
+            output = work(self.try_acquire()?) => Some(output),
+            () = self.preemption.notified() => None,
+        }
     }
 }
 

@@ -25,9 +25,17 @@ pub(super) fn scripts_query(condition: &str) -> String {
 /// Returns a statement that runs `statements` without event triggers, unless the schema `pgcapture` already has `table`.
 /// `CREATE TABLE IF NOT EXISTS` would fire the triggers every time.
 pub(super) fn create_missing_sql(table: &str, statements: &str) -> String {
+    without_triggers_sql(
+        &format!("to_regclass('pgcapture.{table}') IS NULL"),
+        &format!("{statements}; {REVOKE_DEFAULT_WRITES}"),
+    )
+}
+
+/// Returns a statement that runs `statements` without event triggers, if the SQL expression `condition` is true.
+pub(super) fn without_triggers_sql(condition: &str, statements: &str) -> String {
     let block = format!(
-        "DECLARE scripts record; BEGIN IF to_regclass('pgcapture.{table}') IS NULL THEN {} INTO scripts; \
-         EXECUTE scripts.disable; EXECUTE {}; {REVOKE_DEFAULT_WRITES}; EXECUTE scripts.enable; END IF; END",
+        "DECLARE scripts record; BEGIN IF {condition} THEN {} INTO scripts; \
+         EXECUTE scripts.disable; EXECUTE {}; EXECUTE scripts.enable; END IF; END",
         scripts_query("true"),
         quote_literal(statements)
     );

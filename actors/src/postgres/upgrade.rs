@@ -16,6 +16,7 @@ mod publication;
 mod trial;
 mod views;
 
+pub(super) use self::fence::FENCED;
 pub use self::{
     database::Database,
     extensions::ExtensionFindings,

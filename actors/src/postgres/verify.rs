@@ -2,7 +2,8 @@
 //!
 //! `side` is a session on the source or a replica. `table` defines the compared columns and their
 //! hashes. `pair` holds two sessions at the same position, and `rows` merges the rows that differ.
-//! [`crate::verify`] runs these steps. `scan` reads the source's rows for a sink instead.
+//! [`crate::verify`] runs these steps. `scan` reads the source's rows for a sink instead. `waiters` finds the
+//! sessions that a comparison blocks.
 
 mod pair;
 mod rows;
@@ -10,10 +11,12 @@ mod scan;
 mod side;
 mod stop;
 mod table;
+mod waiters;
 
 pub(crate) use self::{
     pair::{Outcome, Pair},
     side::Side,
+    waiters::WaiterWatch,
 };
 pub use self::{
     scan::{LockedTable, Scanner},

@@ -54,8 +54,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_mins(10);
 /// The error of a switchover that has exceeded one of its own time limits. A warning can have the same code.
 const STALLED: &str = "Error PGC-U07";
 
-/// The error codes of the periodic schema check.
-const SCHEMA_WARNINGS: [&str; 2] = ["PGC-A21", "PGC-A22"];
+/// The error codes of the periodic checks. Constant DDL can keep the row check from comparing a table, so `PGC-A24` is absent.
+const CHECK_WARNINGS: [&str; 3] = ["PGC-A21", "PGC-A22", "PGC-A23"];
 
 /// pgcapture may briefly wait for a lock with a short timeout. A message that still waits after
 /// this time is blocked permanently.
@@ -312,8 +312,8 @@ impl Deployment {
         Ok(Dump::differences(&old, &new))
     }
 
-    /// Makes the node compare the schemas every second, once `milestone` has added a replica.
-    pub(super) async fn hasten_schema_check(&self, milestone: Milestone) -> Result<()> {
+    /// Makes the node compare the schemas and the rows every second, once `milestone` has added a replica.
+    pub(super) async fn hasten_checks(&self, milestone: Milestone) -> Result<()> {
         let replica = match milestone {
             Milestone::StartUpgrade => format!("{SOURCE}-upgrade"),
             Milestone::AddReplica => "partial".to_owned(),
@@ -322,14 +322,14 @@ impl Deployment {
             | Milestone::Rollback
             | Milestone::CheckReplica => return Ok(()),
         };
-        let set = format!("replica set {replica} --schema-check 1s");
+        let set = format!("replica set {replica} --schema-check 1s --row-check 1s");
         self.node.run(&set).await.map(drop)
     }
 
-    /// Fails if the periodic schema check has ever warned.
-    pub(super) fn check_no_schema_warning(&self) -> Result<()> {
+    /// Fails if a periodic check has ever warned.
+    pub(super) fn check_no_reported_difference(&self) -> Result<()> {
         let log = self.node.log();
-        let is_warning = |line: &&str| SCHEMA_WARNINGS.iter().any(|code| line.contains(code));
+        let is_warning = |line: &&str| CHECK_WARNINGS.iter().any(|code| line.contains(code));
         match log.lines().find(is_warning) {
             Some(line) => Err(Finding(format!("warning: {line}")).into()),
             None => Ok(()),

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use pgcapture_config::schema_check::SchemaCheck;
+use pgcapture_config::check_interval::CheckInterval;
 use pgcapture_engine::{checkpoint::Checkpoint, lsn::Lsn};
 use pgcapture_proto::admin::v1::{CopyProgress, FollowerProgress, Replica, ReplicaDefinition};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::diagnostic::DiagnosticView;
+use crate::{diagnostic::DiagnosticView, stream::time_text};
 
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct ReplicaView {
@@ -35,6 +35,10 @@ pub struct FollowerView {
     pub whole_schema: bool,
     /// The interval between comparisons of the schema with the source's, such as `5m`, or `off`.
     pub schema_check: String,
+    /// The same for the rows.
+    pub row_check: String,
+    /// When the latest row check ended.
+    pub rows_checked_at: Option<String>,
     pub copy: Option<CopyView>,
     pub applied: Option<String>,
     pub transactions: u64,
@@ -102,14 +106,17 @@ impl CopyView {
 impl FollowerView {
     fn new(progress: FollowerProgress, definition: &ReplicaDefinition) -> Self {
         let applied = progress.applied;
+        let interval = |setting: &str, default: CheckInterval| match setting {
+            "" => default.to_string(),
+            setting => setting.to_owned(),
+        };
         Self {
             tables: definition.tables.clone(),
             on_conflict: definition.on_conflict.clone(),
             whole_schema: definition.whole_schema,
-            schema_check: match definition.schema_check.as_str() {
-                "" => SchemaCheck::default().to_string(),
-                setting => setting.to_owned(),
-            },
+            schema_check: interval(&definition.schema_check, CheckInterval::SCHEMA_DEFAULT),
+            row_check: interval(&definition.row_check, CheckInterval::ROW_DEFAULT),
+            rows_checked_at: time_text(progress.rows_checked_at),
             copy: progress.copy.map(CopyView::from),
             applied: applied.map(|at| Checkpoint::new(Lsn(at.lsn), at.seq).to_string()),
             transactions: progress.transactions,

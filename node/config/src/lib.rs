@@ -5,8 +5,7 @@
 pub mod units;
 
 pub mod check;
-
-pub mod schema_check;
+pub mod check_interval;
 
 pub mod source_options;
 

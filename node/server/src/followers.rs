@@ -9,8 +9,10 @@ mod fence_watch;
 mod hosted;
 mod meters;
 mod operations;
+mod periodic;
 mod repair;
 mod rewinds;
+mod row_watch;
 mod schema_watch;
 mod spec;
 mod status;
@@ -26,21 +28,17 @@ use pgcapture_actors::{consensus::Consensus, cursors::CursorStore, postgres};
 use pgcapture_cluster::routes::Routes;
 use pgcapture_config::config::Config;
 use pgcapture_engine::cluster::{Follower, State};
-use tokio::sync::Semaphore;
 
-use self::status::Running;
 pub use self::{
-    operations::AddedFollower,
+    operations::{AddedFollower, CheckSettings},
     spec::FollowerSpec,
     status::{FollowerState, FollowerStatus},
 };
+use self::{periodic::CheckPermits, status::Running};
 use crate::{
     jobs::JobTable,
     sources::{Secrets, SourceError, Sources},
 };
-
-/// Maximum number of schema checks that run at once. A node starts all its replicas together, so their checks are due together.
-const SCHEMA_CHECKS_MAX: usize = 2;
 
 /// Manages the logical replicas on this node.
 #[derive(Debug)]
@@ -51,7 +49,7 @@ pub struct Followers {
     sources: Arc<Sources>,
     secrets: Secrets,
     running: JobTable<Running>,
-    schema_checks: Arc<Semaphore>,
+    check_permits: Arc<CheckPermits>,
 }
 
 impl Followers {
@@ -71,7 +69,7 @@ impl Followers {
             sources,
             secrets: Secrets::of_replicas(config),
             running: JobTable::default(),
-            schema_checks: Arc::new(Semaphore::new(SCHEMA_CHECKS_MAX)),
+            check_permits: Arc::default(),
         }
     }
 

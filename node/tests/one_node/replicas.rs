@@ -3,6 +3,7 @@
 
 mod bad_input;
 mod bindings;
+mod ddl_guard;
 mod dependents;
 mod event_triggers;
 mod forgery;
@@ -20,6 +21,7 @@ mod privileges;
 mod regression;
 mod renames;
 mod repair;
+mod row_check;
 mod rows;
 mod schema;
 mod schema_check;

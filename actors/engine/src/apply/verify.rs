@@ -5,7 +5,9 @@
 //! is its row count and the sum of its row hashes. Unlike XOR, a sum detects a row that is present
 //! three times. The rows of ranges that differ are then merged in hash order.
 
+mod differing;
 mod report;
+pub mod row_check;
 mod structure;
 mod verification;
 
@@ -16,6 +18,7 @@ use std::{
 };
 
 pub use self::{
+    differing::DifferingTables,
     report::{Difference, KEYS_LISTED_MAX, TableReport, VerifyResult},
     structure::{SchemaDifference, SchemaReport},
     verification::Verification,

@@ -32,4 +32,15 @@ impl State {
         let follower = self.followers.get(replica)?;
         (self.protocol() >= PROTOCOL_JOB_SPECS).then(|| change_of(follower, options))
     }
+
+    /// Like [`Self::replica_change`]. Also returns `None` if the replica already has these values.
+    pub(super) fn replica_update(
+        &self,
+        replica: &str,
+        options: &[(&str, Option<&str>)],
+    ) -> Option<SpecChange> {
+        let is_new = |(name, value): &(&str, _)| self.replica_option(replica, name) != *value;
+        let is_changed = options.iter().any(is_new);
+        self.replica_change(replica, options).filter(|_| is_changed)
+    }
 }

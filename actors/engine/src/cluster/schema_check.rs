@@ -55,9 +55,7 @@ impl State {
             Drift::Confirmed(text) => &[(DIFFERENCES, Some(text.as_str())), (FAILURE, None)],
             Drift::Unchecked(cause) => &[(FAILURE, Some(cause.as_str()))],
         };
-        let is_new = |(name, value): &(&str, _)| self.replica_option(replica, name) != *value;
-        let is_changed = options.iter().any(is_new);
-        self.replica_change(replica, options).filter(|_| is_changed)
+        self.replica_update(replica, options)
     }
 }
 

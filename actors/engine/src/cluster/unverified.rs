@@ -24,8 +24,8 @@ impl State {
     /// Returns whether a logical replica may differ from its source even when it is caught up. Returns false if
     /// `replica` is not a logical replica.
     ///
-    /// A replica may differ if it skips conflicts, has its own table list, receives no DDL, has another schema or is
-    /// marked as unverified.
+    /// A replica may differ if it skips conflicts, has its own table list, receives no DDL, has another schema or other
+    /// rows, or is marked as unverified.
     #[must_use]
     pub fn may_differ(&self, replica: &str) -> bool {
         let has = |option| self.replica_option(replica, option).is_some();
@@ -35,6 +35,7 @@ impl State {
                 || has(DDL_OFF)
                 || has(UNVERIFIED)
                 || self.schema_differences(replica).is_some()
+                || !self.differing_tables(replica).is_empty()
         })
     }
 
@@ -64,10 +65,9 @@ impl State {
     /// Returns the spec change that marks a replica as unverified, if it may have lost a correction by going back to `position`.
     #[must_use]
     pub fn mark_rewound(&self, replica: &str, position: Lsn, now: &str) -> Option<SpecChange> {
-        let end: Lsn = self
-            .replica_option(replica, CORRECTED_BEFORE)?
-            .parse()
-            .ok()?;
+        // A position that cannot be parsed could be any position.
+        let end = self.replica_option(replica, CORRECTED_BEFORE)?;
+        let end = end.parse().unwrap_or(Lsn(u64::MAX));
         let reason = format!(
             "it was found at an earlier position at {now}, so a restore or failover may have undone a recopy or repair"
         );

@@ -25,6 +25,8 @@ pub const ALL: &[&ErrorCode] = &[
     &UNTRUSTED_OWNER,
     &SCHEMA_DRIFT,
     &SCHEMA_UNCHECKED,
+    &ROWS_DIFFER,
+    &ROWS_UNCHECKED,
 ];
 
 pub const SECOND_APPLIER: ErrorCode = ErrorCode {
@@ -229,4 +231,24 @@ pub const SCHEMA_UNCHECKED: ErrorCode = ErrorCode {
            a table that stays locked. The replica continues to apply changes.",
     next: "end the transaction or fix the error that the message names; to do without the check, run \
            `pgcapture replica set NAME --schema-check off`",
+};
+
+pub const ROWS_DIFFER: ErrorCode = ErrorCode {
+    code: "PGC-A23",
+    title: "the rows of a logical replica differ from its source's",
+    text: "A verification or the periodic row check has found tables whose rows differ. Typical causes are a write on the \
+           replica, a skipped conflict, and a generated column that the replica computes differently. The replica \
+           continues to apply changes. The warning ends when these tables are repaired, recopied or found equal.",
+    next: "list the rows with `pgcapture replica verify NAME`, and add --repair to replace them; if the differences are \
+           intended, run `pgcapture replica set NAME --row-check off`",
+};
+
+pub const ROWS_UNCHECKED: ErrorCode = ErrorCode {
+    code: "PGC-A24",
+    title: "the rows of a logical replica cannot be checked",
+    text: "The periodic row check has failed 5 times for a table, or 12 times in a row as a whole, so a difference could go \
+           unnoticed. Typical causes are long write transactions, no free replication slot, and a large table that is \
+           often locked. The replica continues to apply changes.",
+    next: "fix the cause that the message names, or run `pgcapture replica verify NAME` at a quiet time; to do without the \
+           check, run `pgcapture replica set NAME --row-check off`",
 };

@@ -30,6 +30,7 @@ pub const ALL: &[&ErrorCode] = &[
     &PARTLY_PUBLISHED,
     &ENUM_HASH,
     &OTHER_WRITERS,
+    &OPEN_TRANSACTION,
 ];
 
 pub const NO_TOOLS: ErrorCode = ErrorCode {
@@ -287,4 +288,12 @@ pub const OTHER_WRITERS: ErrorCode = ErrorCode {
            and recreate any table in it. Whoever can act as a stand-in owns that stand-in's tables.",
     next: "if these roles must not have such access, change the schema's owner, revoke the role's membership in the \
            stand-in, or make the stand-in NOLOGIN",
+};
+
+pub const OPEN_TRANSACTION: ErrorCode = ErrorCode {
+    code: "PGC-I28",
+    title: "another role has an open transaction in the replica's database",
+    text: "During a copy of the whole schema, only superusers may run DDL in the replica's database. A transaction that \
+           began earlier could still change objects, and so make its own code run as a superuser. The copy is retried.",
+    next: "end the transaction that the message names",
 };

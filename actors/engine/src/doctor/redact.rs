@@ -19,8 +19,9 @@ const KEPT: &[&str] = &[
     "from_lsn", "health", "holding_back", "id", "kind", "last", "last_seen", "last_time", "leader", "level",
     "listen", "metrics", "mode", "name", "node", "on_conflict", "on_gap", "open_dumps", "owner", "peers",
     "plain_listen", "policy", "position", "publication", "reader", "received_lsn", "replica", "replicas",
-    "resync", "role", "schema_check", "server_end_lsn", "serves", "slot", "source", "sources", "state", "step",
-    "stream", "subject", "sweep", "table", "tables", "to_lsn", "truncate", "unchanged", "uri", "version",
+    "resync", "role", "row_check", "rows_checked_at", "schema_check", "server_end_lsn", "serves", "slot", "source",
+    "sources", "state", "step", "stream", "subject", "sweep", "table", "tables", "to_lsn", "truncate",
+    "unchanged", "uri", "version",
 ];
 
 /// Keys whose strings are URLs. Only the scheme and the hosts are kept.

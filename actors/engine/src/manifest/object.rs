@@ -26,6 +26,7 @@ pub mod key {
     pub const PUBLICATION: &str = "publication";
     pub const RATE: &str = "rate";
     pub const READER: &str = "reader";
+    pub const ROW_CHECK: &str = "row_check";
     pub const SCHEMA_CHECK: &str = "schema_check";
     pub const SLOT: &str = "slot";
     pub const SOURCE: &str = "source";

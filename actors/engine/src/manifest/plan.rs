@@ -89,7 +89,9 @@ fn rule(kind: Kind, name: &str) -> Rule {
         (Kind::Source, key::TABLES | key::PASSWORD | key::DDL) => Rule::InPlaceIfSet,
         (Kind::Sink, key::START | key::DUMP) | (Kind::Consumer, _) => Rule::Initial,
         (Kind::Source | Kind::Sink, _)
-        | (Kind::Replica, key::RATE | key::ON_CONFLICT | key::SCHEMA_CHECK) => Rule::InPlace,
+        | (Kind::Replica, key::RATE | key::ON_CONFLICT | key::SCHEMA_CHECK | key::ROW_CHECK) => {
+            Rule::InPlace
+        }
         (Kind::Replica, _) => Rule::Immutable,
     }
 }

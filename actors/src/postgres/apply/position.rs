@@ -20,7 +20,7 @@ use crate::postgres::{
 };
 
 /// Advisory lock key, shared with the Go implementation.
-const LOCK_KEY: &str = "('x' || md5(current_database()))::bit(64)::bigint";
+pub(in crate::postgres) const LOCK_KEY: &str = "('x' || md5(current_database()))::bit(64)::bigint";
 
 /// Same definition as in the Go implementation's extension. The extension fails on objects that it
 /// does not own, so we create the table only if the extension has not done so.

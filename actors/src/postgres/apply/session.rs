@@ -34,6 +34,7 @@ use super::{
 use crate::postgres::{
     Config, Connection, PgError, Replication, ServerError,
     connection::wire::{parse, server_error},
+    ddl_guard,
     event_triggers::create_missing_sql,
     guard::{self, PreparedGuard},
     quote_literal,
@@ -160,6 +161,11 @@ impl Session {
             plans.join("; ")
         );
         self.connection.batch_execute(&sql).await
+    }
+
+    /// Keeps untrusted roles from changing the tables after this session has inspected them.
+    pub(crate) async fn guard_ddl(&mut self) -> Result<(), PgError> {
+        ddl_guard::install_for_applier(&mut self.connection).await
     }
 
     /// Returns statements that restore default query planning until the next [`Self::set_up`].

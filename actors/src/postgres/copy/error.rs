@@ -66,7 +66,7 @@ pub(super) fn without_row(mut error: PgError) -> PgError {
 }
 
 impl CopyError {
-    pub(super) fn check(error_code: &'static ErrorCode, what: impl Into<String>) -> Self {
+    pub(crate) fn check(error_code: &'static ErrorCode, what: impl Into<String>) -> Self {
         Self::Check {
             error_code,
             what: what.into(),

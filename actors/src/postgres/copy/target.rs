@@ -23,6 +23,7 @@ use crate::postgres::{
         position::{self, Position, PositionError},
         readers::grant_to_owner_sql,
     },
+    ddl_guard,
     guard::{
         self,
         replay_role::{close_definers_sql, transfer_ownership_sql},
@@ -132,6 +133,13 @@ impl Target {
         position.map_err(CopyError::on_target("read the applied position"))
     }
 
+    /// Keeps untrusted roles from changing the database while this session holds the lock. The owners of a whole
+    /// schema are roles of the replica's server, which may be able to log in.
+    pub async fn guard_ddl(&mut self) -> Result<(), CopyError> {
+        let installed = ddl_guard::install_for_copy(&mut self.connection).await;
+        installed.map_err(CopyError::on_target("block the DDL of other roles"))
+    }
+
     /// Drops the objects that an unfinished copy created.
     ///
     /// # Errors
@@ -202,7 +210,7 @@ impl Target {
             "{SETTINGS}BEGIN;\n{schemas}{sql}\n; {}; INSERT INTO pgcapture.copies \
              SELECT {}, coalesce(array_agg(classid), '{{}}'), coalesce(array_agg(objid), '{{}}'), \
              {}, sha256(convert_to({}, 'UTF8')), {}, '{at}', '{{{}}}', '{{{}}}' \
-             FROM ({}) made; {}; COMMIT",
+             FROM ({}) made; {}; {}; COMMIT",
             empty_sql(plan),
             quote_literal(id),
             plan.is_whole,
@@ -216,6 +224,7 @@ impl Target {
             } else {
                 close_definers_sql()
             },
+            ddl_guard::set_copying_sql(true),
         );
         self.run(&sql)
             .await
@@ -283,8 +292,9 @@ impl Target {
         position: &Position,
     ) -> Result<(), CopyError> {
         let sql = format!(
-            "{SETTINGS}BEGIN;\n{sql}\n; {}; {}; {CLEAR_PROGRESS}; {DURABLE_COMMIT}",
+            "{SETTINGS}BEGIN;\n{sql}\n; {}; {}; {}; {CLEAR_PROGRESS}; {DURABLE_COMMIT}",
             remember_new_hooks_sql(),
+            ddl_guard::set_copying_sql(false),
             position::write_sql(id, position)
         );
         self.run(&sql)

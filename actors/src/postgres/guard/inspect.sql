@@ -13,39 +13,59 @@ seeds (relid, default_of, kind, id) AS (
         WHERE attrelid = s.oid AND attgenerated = '' AND (atthasdef OR atttypid >= 16384)
     ) AS seed
 ),
-found (relid, default_of, authors) AS MATERIALIZED (
+-- The tables and their partitions.
+parts AS (
+    SELECT s.oid AS subject, c.oid, c.relowner FROM subjects AS s,
+        LATERAL (SELECT s.oid UNION SELECT relid FROM pg_partition_tree(s.oid)) AS tree (id)
+    INNER JOIN pg_class AS c ON c.oid = tree.id
+),
+found (relid, default_of, authors, is_dynamic) AS MATERIALIZED (
     (
         $unsafe
     )
     UNION ALL
     -- The owner of a table or of one of its partitions can add an index whose code runs when a query is planned.
-    SELECT s.oid, NULL, ARRAY[o.oid] FROM subjects AS s,
-        LATERAL (SELECT s.oid UNION SELECT relid FROM pg_partition_tree(s.oid)) AS tree (id)
-    INNER JOIN pg_class AS c ON c.oid = tree.id INNER JOIN pg_roles AS o ON o.oid = c.relowner
+    SELECT subject, NULL, ARRAY[o.oid], FALSE FROM parts INNER JOIN pg_roles AS o ON o.oid = parts.relowner
     WHERE $expects_ddl AND NOT o.rolsuper AND o.rolname <> current_user AND (
         current_setting('is_superuser')::boolean
         OR pg_has_role(o.oid, 'USAGE') AND has_database_privilege(o.oid, current_database(), 'TEMP')
     )
+    UNION ALL
+    -- Triggers and rules can fire on a replica too. The table's owner may have created them, unless it is a stand-in, which
+    -- cannot log in. The owner of a trigger's function can replace that function.
+    SELECT subject, NULL, ARRAY[o.oid], FALSE FROM parts, LATERAL (
+        SELECT proowner FROM pg_trigger INNER JOIN pg_proc AS f ON f.oid = tgfoid
+        WHERE tgrelid = parts.oid AND tgenabled IN ('A', 'R') AND (NOT tgisinternal OR tgparentid <> 0)
+        UNION
+        SELECT NULL FROM pg_rewrite WHERE ev_class = parts.oid AND ev_enabled IN ('A', 'R')
+    ) AS hook (function_owner), pg_roles AS o
+    WHERE current_setting('is_superuser')::boolean AND NOT o.rolsuper
+        AND (o.oid = function_owner OR o.oid = parts.relowner AND NOT starts_with(o.rolname, 'pgcapture_'))
 ),
 -- The stand-in of a superuser counts as a superuser, because it has privileges on every replicated table.
 superuser_stand_ins AS (
     SELECT objoid AS oid FROM pg_shdescription WHERE classoid = 'pg_authid'::regclass AND description = $superuser_comment
 ),
 -- The code of a superuser's table runs as the role that controls it. If there are several, none may get the rights of
--- another, so it runs as pgcapture_replay. Without the source's owners, the session's own tables go to that role instead.
+-- another, so it runs as pgcapture_replay. The same holds if a superuser's function computes SQL, because the roles that
+-- control that SQL are unknown. Without the source's owners, the session's own tables go to pgcapture_replay instead.
 delegates AS (
-    SELECT relid, CASE count(DISTINCT author) WHEN 1 THEN pg_get_userbyid(min(author)) ELSE $stand_in END AS role_name
-    FROM found INNER JOIN subjects AS s ON s.oid = relid INNER JOIN pg_roles AS o ON o.oid = s.relowner,
-        LATERAL (
-            SELECT author FROM unnest(authors) WITH ORDINALITY AS listed (author, place)
-            WHERE o.rolsuper OR author NOT IN (SELECT oid FROM superuser_stand_ins) ORDER BY place LIMIT 1
-        ) AS first_author
-    WHERE o.oid IN (SELECT oid FROM superuser_stand_ins)
+    SELECT relid, CASE
+        WHEN count(DISTINCT author) = 1 AND count(author) = count(*) THEN pg_get_userbyid(min(author)) ELSE $stand_in
+    END AS role_name
+    FROM found INNER JOIN subjects AS s ON s.oid = relid INNER JOIN pg_roles AS o ON o.oid = s.relowner
+    LEFT JOIN LATERAL (
+        SELECT author FROM unnest(authors) WITH ORDINALITY AS listed (author, place)
+        WHERE o.rolsuper OR author NOT IN (SELECT oid FROM superuser_stand_ins) ORDER BY place LIMIT 1
+    ) AS first_author ON TRUE
+    WHERE (author IS NOT NULL OR is_dynamic) AND (
+        o.oid IN (SELECT oid FROM superuser_stand_ins)
         OR o.rolsuper AND current_setting('is_superuser')::boolean AND ($has_owners OR o.rolname <> current_user)
+    )
     GROUP BY relid
 ),
 unsafe AS (
-    SELECT relid, default_of FROM found WHERE authors <> '{}' OR relid NOT IN (SELECT relid FROM delegates)
+    SELECT relid, default_of FROM found WHERE authors <> '{}' OR is_dynamic OR relid NOT IN (SELECT relid FROM delegates)
 )
 SELECT
     s.oid,

@@ -1,6 +1,7 @@
 -- Selects the seeds from which code can be reached that a role without special rights has chosen. The enclosing query
 -- defines `seeds`. Their first two columns are passed through. `authors` lists the owners of the objects on the way to
--- the code, in order and without superusers.
+-- the code, in order and without superusers. `is_dynamic` marks a function that can run SQL which it computes, for example from
+-- a row's values. Its caller then controls the code too. That gains nothing if the function is SECURITY DEFINER.
 --
 -- pg_depend omits built-in functions, some of which run queries or change settings. So the query reads the stored
 -- expressions. Operator classes, base types and C functions are trusted, because only a superuser can create them.
@@ -153,7 +154,16 @@ reached (subject, default_of, kind, id, authors) AS (
 )
 -- Harmless are immutable functions that are built in or written in C, and the built-in functions of the current time and
 -- time zone. The exception is satisfies_hash_partition, which evaluates the partition key of any table.
-SELECT subject, default_of, authors FROM reached
+SELECT subject, default_of, authors, (
+    -- The source of a compiled function is its symbol.
+    SELECT NOT prosecdef AND concat_ws(' ', prosrc, ARRAY(
+        SELECT f.prosrc FROM regexp_matches(p.prosqlbody::text, ':funcid (\d{1,4})\M', 'g') AS hit
+        INNER JOIN pg_proc AS f ON f.oid = hit[1]::oid
+    )) ~* ('\mexecute\M|spi_(exec|query|prepare)|(plpy|plv8)[.](prepare|cursor)|_to_xml'
+        || '|\m(ts_stat|ts_rewrite|tsquery_rewrite_query|dblink|crosstab|connectby|xpath_table)')
+    FROM pg_proc AS p WHERE p.oid = id
+) AS is_dynamic
+FROM reached
 WHERE kind = 'call' AND (
     SELECT CASE provolatile
         WHEN 'i' THEN p.oid >= 16384 AND lanname NOT IN ('c', 'internal') OR proname = 'satisfies_hash_partition'

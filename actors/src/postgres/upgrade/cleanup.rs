@@ -15,7 +15,7 @@ use crate::postgres::{
         position::{self, PositionError},
         readers::REPLICA_TABLES,
     },
-    ddl,
+    ddl, ddl_guard,
 };
 
 /// How long to wait for a stopped applier's session to end.
@@ -67,7 +67,7 @@ impl Database {
         self.has_row("copies", "true", &[]).await
     }
 
-    /// Drops the replica's bookkeeping tables, unless a change log is still applied here. Then
+    /// Drops the replica's bookkeeping tables and its DDL guard, unless a change log is still applied here. Then
     /// drops the `pgcapture` schema if it is empty.
     pub async fn remove_unused(&mut self) -> Result<(), PgError> {
         let schema = "SELECT oid FROM pg_namespace WHERE nspname = 'pgcapture' AND pg_has_role(nspowner, 'USAGE')";
@@ -78,10 +78,12 @@ impl Database {
         if !tables.is_empty()
             && self.try_applier_lock().await?
             && !self.has_row("sources", "true", &[]).await?
-            && !self.has_unfinished_copy().await?
         {
-            let drop = format!("{LOCK_TIMEOUT_SQL}; DROP TABLE {}", tables.join(", "));
-            self.run_ddl(&drop).await?;
+            self.run_repeating(&ddl_guard::remove_sql()).await?;
+            if !self.has_unfinished_copy().await? {
+                let drop = format!("{LOCK_TIMEOUT_SQL}; DROP TABLE {}", tables.join(", "));
+                self.run_ddl(&drop).await?;
+            }
         }
         let is_empty = format!(
             "{schema} AND NOT EXISTS (SELECT FROM pg_depend WHERE deptype <> 'a' AND \

@@ -13,7 +13,7 @@ use crate::postgres::{
         position::{self, Position, PositionError},
         readers::REVOKE_DEFAULT_WRITES,
     },
-    catalog,
+    catalog, ddl_guard,
     event_triggers::{FIRES_ON_REPLICA, scripts_query},
     history::switches,
     ownership::check_owners,
@@ -400,14 +400,17 @@ impl Database {
     }
 
     /// Terminates any remaining applier and deletes its position, because a source must never
-    /// receive its own changes.
+    /// receive its own changes. Also removes the DDL guard, which is safe only before the application can write.
     pub async fn stop_following(&mut self, log: &str) -> Result<(), PgError> {
         if !self.has_row("sources", "id = $1", &[&log]).await? {
             return Ok(());
         }
         loop {
             match position::lock(&mut self.connection).await {
-                Ok(()) => return position::delete(&mut self.connection, log).await,
+                Ok(()) => {
+                    self.run_repeating(&ddl_guard::remove_sql()).await?;
+                    return position::delete(&mut self.connection, log).await;
+                }
                 Err(PositionError::Postgres(error)) => return Err(error),
                 Err(PositionError::Held { backend_pid, .. }) => {
                     let end = "SELECT pg_terminate_backend($1)";

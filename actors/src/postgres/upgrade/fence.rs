@@ -27,7 +27,7 @@ const LONG_TRANSACTION: Duration = Duration::from_secs(2);
 const MAY_TERMINATE: &str = "(current_setting('is_superuser') = 'on' OR usesysid NOT IN (SELECT oid FROM pg_roles WHERE rolsuper))";
 
 /// Returns a row if the database is fenced.
-pub(super) const FENCED: &str = "SELECT FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase \
+pub(in crate::postgres) const FENCED: &str = "SELECT FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase \
      WHERE datname = current_database() AND setrole = 0 AND 'default_transaction_read_only=on' = ANY (setconfig)";
 
 /// Lists the writers that the fence would not stop. A superuser's setting counts only if our role is a superuser too,

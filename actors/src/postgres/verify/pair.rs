@@ -23,6 +23,7 @@ use super::{
     side::Side,
     stop::{BEGIN, Stop, UNDO},
     table::{CHECKSUM_COLUMNS, HASH_PROBE, Hash, IS_UNALTERED, RELATION, Relation, Table, list},
+    waiters::BackendPids,
 };
 use crate::postgres::{
     FromField, Parameter, PgError, Row,
@@ -106,6 +107,17 @@ impl Pair {
             pair.hash = Hash::Native;
         }
         Ok(pair)
+    }
+
+    pub(crate) const fn at(&self) -> Lsn {
+        self.at
+    }
+
+    pub(crate) fn backend_pids(&self) -> BackendPids {
+        BackendPids {
+            source: self.source.connection.backend_pid(),
+            replica: self.replica.connection.backend_pid(),
+        }
     }
 
     /// Lists the tables of a publication.

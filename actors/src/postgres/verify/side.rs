@@ -183,7 +183,7 @@ impl Side {
     }
 }
 
-fn failed(is_source: bool, doing: &'static str) -> impl Fn(PgError) -> CopyError {
+pub(super) fn failed(is_source: bool, doing: &'static str) -> impl Fn(PgError) -> CopyError {
     move |source| {
         let doing = doing.to_owned();
         match is_source {

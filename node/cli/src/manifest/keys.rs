@@ -4,8 +4,8 @@ use std::{fmt::Display, str::FromStr, time::Duration};
 
 use pgcapture_actors::postgres;
 use pgcapture_config::{
+    check_interval::CheckInterval,
     config::{default_publication, default_slot},
-    schema_check::SchemaCheck,
     source_options::check_option,
     units::{Percent, Rate, Size, Span},
 };
@@ -63,7 +63,8 @@ const REPLICA: &[(&str, Convert)] = &[
     (key::ON_CONFLICT, |it| {
         choice(it, &ConflictRule::ALL.map(ConflictRule::as_str))
     }),
-    (key::SCHEMA_CHECK, parsed::<SchemaCheck>),
+    (key::SCHEMA_CHECK, parsed::<CheckInterval>),
+    (key::ROW_CHECK, parsed::<CheckInterval>),
     (key::KIND, |it| {
         choice(it, &["standby", "source", "logical"])
     }),
@@ -183,6 +184,7 @@ pub(super) fn complete(
                 key::WHOLE_SCHEMA,
                 key::ON_CONFLICT,
                 key::SCHEMA_CHECK,
+                key::ROW_CHECK,
             ];
             forbid(&of_logical_replica, "it needs follow = true")?;
             defaults.push((key::KIND, word(ReplicaKind::Standby.as_str())));

@@ -250,6 +250,7 @@ fn replica_settings(replica: &ReplicaDefinition) -> Settings {
         set_list(&mut settings, key::TABLES, &replica.tables);
         set_text(&mut settings, key::ON_CONFLICT, &replica.on_conflict);
         set_text(&mut settings, key::SCHEMA_CHECK, &replica.schema_check);
+        set_text(&mut settings, key::ROW_CHECK, &replica.row_check);
         if replica.whole_schema {
             settings.set(key::WHOLE_SCHEMA, Value::Flag(true));
         }

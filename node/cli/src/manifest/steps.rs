@@ -244,7 +244,7 @@ impl Runner<'_> {
         Ok(response.into_inner().checks)
     }
 
-    /// Sets the mutable settings: a dump source's rate, or a logical replica's conflict rule and schema check.
+    /// Sets the mutable settings: a dump source's rate, or a logical replica's conflict rule and checks.
     async fn change_replica(
         &mut self,
         name: String,
@@ -261,17 +261,17 @@ impl Runner<'_> {
         }
         if !dry_run {
             let stored = self.snapshot.replicas.get(&name);
-            let (rule, check) = (
-                settings.text(key::ON_CONFLICT),
-                settings.text(key::SCHEMA_CHECK),
-            );
             // Send only what differs, because setting the rule also resumes a halted replica.
-            let is_same_rule = stored.is_some_and(|it| it.on_conflict == rule);
-            let is_same_check = stored.is_some_and(|it| it.schema_check == check);
+            let changed = |key, current: Option<&String>| {
+                let wanted = settings.text(key).to_owned();
+                Some(wanted).filter(|wanted| current != Some(wanted))
+            };
+            let on_conflict = changed(key::ON_CONFLICT, stored.map(|it| &it.on_conflict));
             let request = ChangeReplicaRequest {
                 name,
-                on_conflict: if is_same_rule { "" } else { rule }.to_owned(),
-                schema_check: (!is_same_check).then(|| check.to_owned()),
+                on_conflict: on_conflict.unwrap_or_default(),
+                schema_check: changed(key::SCHEMA_CHECK, stored.map(|it| &it.schema_check)),
+                row_check: changed(key::ROW_CHECK, stored.map(|it| &it.row_check)),
             };
             self.clients.replicas.change_replica(request).await?;
         }
@@ -413,6 +413,7 @@ fn replica_definition(name: String, settings: &Settings) -> ReplicaDefinition {
         tables: settings.list(key::TABLES).to_vec(),
         on_conflict: text(key::ON_CONFLICT),
         schema_check: text(key::SCHEMA_CHECK),
+        row_check: text(key::ROW_CHECK),
         whole_schema: settings.is_on(key::WHOLE_SCHEMA),
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use pgcapture_api::replica::ReplicaView;
 use pgcapture_config::{
-    schema_check::SchemaCheck,
+    check_interval::CheckInterval,
     units::{Rate, Span},
 };
 use pgcapture_proto::admin::v1::{
@@ -66,9 +66,14 @@ pub struct AddArgs {
     /// Action to take when a change conflicts with a row of the replica (default: halt).
     #[arg(long, value_enum, requires = "follow")]
     on_conflict: Option<OnConflict>,
-    /// How often to compare the replica's schema with the source's, from 1s to 24h, or `off` (default: 5m).
+    /// How often to compare the replica's schema with the source's, from 1s to 30d, or `off` (default: 5m).
     #[arg(long, value_name = "INTERVAL", requires = "follow", conflicts_with_all = DUMP_SOURCE_OPTIONS)]
-    schema_check: Option<SchemaCheck>,
+    schema_check: Option<CheckInterval>,
+    /// How often to compare the replica's rows with the source's, from 1s to 30d, or `off` (default: off).
+    ///
+    /// Each check reads all replicated tables in both databases.
+    #[arg(long, value_name = "INTERVAL", requires = "follow", conflicts_with_all = DUMP_SOURCE_OPTIONS)]
+    row_check: Option<CheckInterval>,
     /// Do not wait for the initial copy to finish.
     #[arg(long, requires = "follow")]
     detach: bool,
@@ -148,6 +153,7 @@ pub(crate) const FOLLOWER: &str = "follower";
 
 pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
     let max_lag = args.max_lag.map_or(0, |span| span.0.as_micros());
+    let interval = |it: Option<CheckInterval>| it.map(|it| it.to_string()).unwrap_or_default();
     let definition = ReplicaDefinition {
         name: args.name,
         source: args.source,
@@ -163,10 +169,8 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
         tables: args.tables,
         whole_schema: args.whole_schema,
         on_conflict: args.on_conflict.map_or("", OnConflict::as_str).to_owned(),
-        schema_check: args
-            .schema_check
-            .map(|it| it.to_string())
-            .unwrap_or_default(),
+        schema_check: interval(args.schema_check),
+        row_check: interval(args.row_check),
     };
     let mut client = connect::replicas(global).await?;
     let request = AddReplicaRequest {

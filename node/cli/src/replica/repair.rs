@@ -3,7 +3,7 @@
 
 use clap::{ArgGroup, Args};
 use pgcapture_api::replica::{RecopyView, ReplicaView, SkipView};
-use pgcapture_config::schema_check::SchemaCheck;
+use pgcapture_config::check_interval::CheckInterval;
 use pgcapture_proto::admin::v1::{ChangeReplicaRequest, RecopyTablesRequest, SkipChangeRequest};
 
 use super::add::OnConflict;
@@ -28,9 +28,14 @@ pub struct SetArgs {
     /// Action to take when a change conflicts with a row of the replica.
     #[arg(long, value_enum, group = "settings")]
     on_conflict: Option<OnConflict>,
-    /// How often to compare the replica's schema with the source's, from 1s to 24h, or `off`.
+    /// How often to compare the replica's schema with the source's, from 1s to 30d, or `off`.
     #[arg(long, value_name = "INTERVAL", group = "settings")]
-    schema_check: Option<SchemaCheck>,
+    schema_check: Option<CheckInterval>,
+    /// How often to compare the replica's rows with the source's, from 1s to 30d, or `off`.
+    ///
+    /// Each check reads all replicated tables in both databases. `off` also ends a warning about rows that differ.
+    #[arg(long, value_name = "INTERVAL", group = "settings")]
+    row_check: Option<CheckInterval>,
 }
 
 pub(super) async fn skip(global: &Global, name: String) -> Result<(), Failure> {
@@ -82,6 +87,7 @@ pub(super) async fn set(global: &Global, args: SetArgs) -> Result<(), Failure> {
         name: args.name,
         on_conflict: args.on_conflict.map_or("", OnConflict::as_str).to_owned(),
         schema_check: args.schema_check.map(|it| it.to_string()),
+        row_check: args.row_check.map(|it| it.to_string()),
     };
     let changed = client.change_replica(request).await?.into_inner();
     Ok(output::one(global, &ReplicaView::from(changed))?)

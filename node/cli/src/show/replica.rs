@@ -82,6 +82,7 @@ impl View for ReplicaView {
         ("TABLES", true),
         ("ON CONFLICT", true),
         ("APPLIED", true),
+        ("CHECKS", true),
     ];
 
     fn cells(&self) -> Vec<String> {
@@ -126,6 +127,9 @@ impl View for ReplicaView {
                 let changes = human_count(it.changes);
                 let at = it.applied.as_deref().unwrap_or("-");
                 format!("{changes} changes, up to {at}")
+            }),
+            follower_cell(self, |it| {
+                format!("schema {}, rows {}", it.schema_check, it.row_check)
             }),
         ]
     }

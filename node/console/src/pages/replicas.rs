@@ -154,7 +154,7 @@ pub(super) fn one(request: &Request) -> Result<Page, Error> {
         .with(Card::new("Status", status)))
 }
 
-fn applied(follower: &FollowerView) -> [(&'static str, Html); 6] {
+fn applied(follower: &FollowerView) -> [(&'static str, Html); 7] {
     let tables = if follower.tables.is_empty() {
         "all captured tables".to_owned()
     } else {
@@ -163,6 +163,7 @@ fn applied(follower: &FollowerView) -> [(&'static str, Html); 6] {
     [
         ("Tables", text(tables)),
         ("Schema check", text(&follower.schema_check)),
+        ("Row check", text(&follower.row_check)),
         (
             "Applied up to",
             code(follower.applied.clone().unwrap_or_default()),

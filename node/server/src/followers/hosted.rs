@@ -77,7 +77,7 @@ impl Followers {
             status: status_tx,
             copy: copy_tx,
             gate: Default::default(),
-            schema_checks: Arc::clone(&self.schema_checks),
+            check_permits: Arc::clone(&self.check_permits),
         };
         let (uncaptured_tx, uncaptured) = watch::channel(Vec::new());
         let poller = catalog::CatalogPoller {

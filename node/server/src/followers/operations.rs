@@ -11,12 +11,12 @@ use pgcapture_actors::{
 };
 use pgcapture_config::{
     check::{Check, CheckSeverity},
-    schema_check::SchemaCheck,
+    check_interval::CheckInterval,
 };
 use pgcapture_engine::{
     cluster::{
         Command, Follower, FollowerAction, OperatorMessage, PROTOCOL_JOB_SPECS,
-        PROTOCOL_LOGICAL_REPLICAS, Rejection, ReplicaRejection, Source,
+        PROTOCOL_LOGICAL_REPLICAS, Rejection, ReplicaRejection, Source, SpecChange, State,
     },
     codes,
     decode::plugin::Plugin,
@@ -40,6 +40,22 @@ pub struct AddedFollower {
     /// `None` if a check failed or this was a dry run.
     pub follower: Option<Follower>,
 }
+
+/// New intervals for the periodic checks. `None` keeps a setting, and `Some(None)` selects its default.
+#[derive(Clone, Copy, Debug)]
+pub struct CheckSettings {
+    pub schema: Option<Option<CheckInterval>>,
+    pub rows: Option<Option<CheckInterval>>,
+}
+
+impl CheckSettings {
+    #[must_use]
+    pub const fn is_empty(self) -> bool {
+        self.schema.is_none() && self.rows.is_none()
+    }
+}
+
+type SetCheck = fn(&State, &str, Option<&str>, bool) -> Result<SpecChange, Rejection>;
 
 impl Followers {
     #[must_use]
@@ -174,21 +190,33 @@ impl Followers {
         Ok(follower)
     }
 
-    /// Sets how often a replica's schema is compared with its source's. `None` selects the default.
+    /// Sets how often a replica's schema and rows are compared with its source's.
     ///
     /// # Errors
     ///
     /// Fails if the replica does not exist, and while the cluster has nodes of an older version.
-    pub async fn set_schema_check(
-        &self,
-        name: &str,
-        setting: Option<SchemaCheck>,
-    ) -> Result<(), SourceError> {
+    pub async fn set_checks(&self, name: &str, checks: CheckSettings) -> Result<(), SourceError> {
+        if checks.is_empty() {
+            return Ok(());
+        }
         self.sources.wait_for_protocol(PROTOCOL_JOB_SPECS).await;
-        let (state, text) = (self.state(), setting.map(|it| it.to_string()));
-        let is_off = setting == Some(SchemaCheck::Off);
-        let change = state.set_schema_check(name, text.as_deref(), is_off)?;
-        self.sources.change_spec(Some(change)).await
+        let state = self.state();
+        let changes = [
+            (checks.schema, State::set_schema_check as SetCheck),
+            (checks.rows, State::set_row_check),
+        ];
+        let mut merged: Option<SpecChange> = None;
+        for (setting, set) in changes {
+            let Some(setting) = setting else { continue };
+            let text = setting.map(|it| it.to_string());
+            let is_off = setting == Some(CheckInterval::Off);
+            let mut change = set(&state, name, text.as_deref(), is_off)?;
+            change
+                .options
+                .extend(merged.into_iter().flat_map(|it| it.options));
+            merged = Some(change);
+        }
+        self.sources.change_spec(merged).await
     }
 
     /// Waits until the applier's session in the replica's database has ended.

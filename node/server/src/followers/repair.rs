@@ -13,23 +13,16 @@ use pgcapture_actors::{
     postgres::{Connection, Replication, apply::repair, catalog},
 };
 use pgcapture_engine::{
+    apply::halt::HaltCause,
     cluster::{ConflictRule, Follower, FollowerAction, PROTOCOL_CONFLICT_RULE},
-    codes::{self, ErrorCode, apply},
+    codes,
     dump::TableName,
     lsn::Lsn,
     tables::pattern::TablePattern,
 };
 
-use super::{FollowerState, Followers, spec::holds, worker::has_lost_changes};
+use super::{FollowerState, Followers, spec::holds};
 use crate::sources::SourceError;
-
-/// The errors at which `skip` omits rows instead of a DDL statement.
-const ROW_FAILURES: [&ErrorCode; 4] = [
-    &apply::ROW_MISSING,
-    &apply::ROW_EXISTS,
-    &apply::VALUES_REJECTED,
-    &apply::TABLE_DIFFERS,
-];
 
 impl Followers {
     /// Skips the statement or change at which a replica has halted, resumes the replica, and describes what it skipped.
@@ -47,7 +40,7 @@ impl Followers {
         }
         let target = self.connection_of(&follower)?;
         // Store the warning first, so that a crash cannot leave a skipped row without it. The schema check covers DDL.
-        let is_about_rows = |it: &Diagnostic| ROW_FAILURES.iter().any(|row| row.code == it.code);
+        let is_about_rows = |it: &Diagnostic| HaltCause::of(it.code).is_about_rows();
         if status.diagnostic.as_ref().is_some_and(is_about_rows) {
             let reason = format!("a row change was skipped at {:.0}", Timestamp::now());
             let mark = self.state().mark_unverified(name, &reason);
@@ -78,7 +71,7 @@ impl Followers {
     ) -> Result<Vec<TableName>, SourceError> {
         let follower = self.repairable(name)?;
         let lost = self.status(&follower).diagnostic;
-        if let Some(lost) = lost.filter(|it| has_lost_changes(it.code)) {
+        if let Some(lost) = lost.filter(|it| HaltCause::of(it.code) == HaltCause::LostChanges) {
             return Err(SourceError::Checks {
                 error_code: &codes::node::CONFLICT,
                 text: format!(
@@ -100,20 +93,23 @@ impl Followers {
     ) -> Result<(), SourceError> {
         let name = follower.name.as_str();
         let (target, id) = (self.connection_of(follower)?, follower.log_id());
-        let mut absent = Vec::new();
+        let (mut requested, mut absent) = (Vec::new(), Vec::new());
         for table in tables {
             if repair::request_recopy(&target, &id, &table.schema, &table.table).await? {
                 tracing::info!(replica = name, %table, "requested a new copy of a table");
+                requested.push(table.clone());
             } else {
                 absent.push(table.to_string());
             }
         }
-        if absent.len() < tables.len() {
+        if !requested.is_empty() {
+            // A running applier is restarted too, so that the replica's state shows the copy at once.
+            if !self.state().follower(name)?.is_paused {
+                self.act(name, FollowerAction::Resume).await?;
+            }
             self.mark_corrected(follower).await?;
-        }
-        // A running applier is restarted too, so that the replica's state shows the copy at once.
-        if absent.len() < tables.len() && !self.state().follower(name)?.is_paused {
-            self.act(name, FollowerAction::Resume).await?;
+            let change = self.state().record_recopies(name, &requested);
+            self.sources.change_spec(change).await?;
         }
         if absent.is_empty() {
             return Ok(());

@@ -4,41 +4,34 @@
 //! replica, or every way in which the same text can mean something else. [`pgcapture_engine::apply::drift`] makes the
 //! decisions.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, time::Duration};
 
 use pgcapture_actors::{
     apply::Upstream as _,
     causes::with_causes,
-    log::{ChangeLog, reach::complete_before},
+    log::reach::complete_before,
     postgres::{
-        Config, PgError, catalog,
+        PgError, catalog,
         ddl::maintain_ddl_capture,
         schema::{Scope, fingerprint},
         schema_check::CheckSession,
     },
 };
-use pgcapture_config::schema_check::SchemaCheck;
 use pgcapture_engine::{
     apply::{
         drift::{Drift, DriftTracker},
         schema::unquoted,
         verify::SchemaDifference,
     },
-    cluster::{Follower, State},
     codes::apply::{SCHEMA_DRIFT, SCHEMA_UNCHECKED},
     dump::TableName,
     lsn::Lsn,
-    slot::history::History,
 };
-use tokio::{
-    sync::{Semaphore, watch},
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 
 use super::{
+    periodic::CheckedReplica,
     spec::{holds, schema_check},
-    status::{FollowerState, FollowerStatus},
-    upstream::FollowedSource,
 };
 
 /// Timeout of one comparison, including the wait for the replica to reach the source's position.
@@ -47,15 +40,6 @@ const POSITION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A replica that lags by more than this is not compared. Its lag has its own warning.
 const LAG_MAX: Duration = Duration::from_mins(1);
-
-/// The parts of the cluster state whose change discards the comparisons so far.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Conditions {
-    setting: SchemaCheck,
-    /// A switchover changes both catalogs, and compares them itself.
-    is_switching: bool,
-    incarnation: u16,
-}
 
 /// The inputs of a comparison. Equal inputs give the same result.
 #[derive(Debug, PartialEq, Eq)]
@@ -74,54 +58,22 @@ struct Progress {
 }
 
 pub(super) struct SchemaWatch {
-    pub(super) follower: Follower,
-    pub(super) upstream: Arc<FollowedSource>,
-    pub(super) target: Config,
-    pub(super) log: Arc<dyn ChangeLog>,
-    pub(super) status: watch::Receiver<FollowerStatus>,
-    /// Shared by all replicas of the node, and never closed.
-    pub(super) permits: Arc<Semaphore>,
+    pub(super) replica: CheckedReplica,
 }
 
 impl SchemaWatch {
     /// Runs until the future is dropped or the node shuts down.
     pub(super) async fn run(self) {
-        let mut states = self.upstream.consensus.state();
-        loop {
-            let current = self.conditions(&self.state());
-            let changed = states.wait_for(|state| self.conditions(state) != current);
-            let is_closed = match current.setting {
-                SchemaCheck::Every(interval) if !current.is_switching => tokio::select! {
-                    changed = changed => changed.is_err(),
-                    never = self.watch(interval) => match never {},
-                },
-                SchemaCheck::Every(_) | SchemaCheck::Off => changed.await.is_err(),
-            };
-            if is_closed {
-                return;
-            }
-        }
-    }
-
-    fn state(&self) -> Arc<State> {
-        Arc::clone(&self.upstream.consensus.state().borrow())
-    }
-
-    fn conditions(&self, state: &State) -> Conditions {
-        let Follower { name, source, .. } = &self.follower;
-        Conditions {
-            setting: schema_check(state, name),
-            is_switching: state.switchover_in_progress(source).is_some(),
-            incarnation: state.history(source).map_or(0, History::incarnation),
-        }
+        let watch = |interval| self.watch(interval);
+        self.replica.run(schema_check, watch).await;
     }
 
     async fn watch(&self, interval: Duration) -> Infallible {
         let mut progress = Progress::default();
         loop {
             sleep(progress.tracker.pause(interval, self.has_warning())).await;
-            let _permit = self.permits.acquire().await;
-            if !self.is_keeping_up() {
+            let _permit = self.replica.permits.schema.acquire().await;
+            if !self.replica.is_keeping_up(LAG_MAX) {
                 continue;
             }
             let compared = timeout(COMPARISON_TIMEOUT, Box::pin(self.compare(&mut progress)));
@@ -137,24 +89,15 @@ impl SchemaWatch {
     }
 
     fn has_warning(&self) -> bool {
-        let (state, name) = (self.state(), &self.follower.name);
+        let (state, name) = (self.replica.state(), &self.replica.follower.name);
         let warning = state.schema_differences(name);
         warning.or(state.schema_check_failure(name)).is_some()
     }
 
-    fn is_keeping_up(&self) -> bool {
-        let FollowerStatus { state, lag, .. } = *self.status.borrow();
-        let sources = &self.upstream.sources;
-        let source = sources.get(&self.follower.source);
-        state == FollowerState::Following
-            && lag <= LAG_MAX
-            && source.is_ok_and(|source| sources.is_read(&source))
-    }
-
     async fn compare(&self, progress: &mut Progress) -> Result<Drift, PgError> {
-        let mut source = CheckSession::on_source(&self.upstream.config()?).await?;
-        let mut replica = CheckSession::on_replica(&self.target).await?;
-        let publication = self.upstream.publication();
+        let mut source = CheckSession::on_source(&self.replica.upstream.config()?).await?;
+        let mut replica = CheckSession::on_replica(&self.replica.target).await?;
+        let publication = self.replica.upstream.publication();
         // `REASSIGN OWNED` reaches the stream only after this step, which the agent may not have run yet.
         let is_reported = !progress.tracker.has_differences()
             || maintain_ddl_capture(source.connection(), &publication, true).await?;
@@ -179,7 +122,10 @@ impl SchemaWatch {
         self.wait_for_replica(&mut replica, end).await?;
         let mut differences = replica.differences(&schema, scope).await?;
         SchemaDifference::remove_allowed(&mut differences, tables);
-        let is_partial = self.state().is_of_partial_upgrade(&self.follower);
+        let is_partial = self
+            .replica
+            .state()
+            .is_of_partial_upgrade(&self.replica.follower);
         differences
             .retain(|it| !it.is_accepted(is_partial) && !detaching.contains(&it.key.identity));
         let is_quiet =
@@ -194,23 +140,27 @@ impl SchemaWatch {
         source: &mut CheckSession,
         publication: &str,
     ) -> Result<Option<Vec<TableName>>, PgError> {
-        if self.follower.is_whole {
+        if self.replica.follower.is_whole {
             return Ok(None);
         }
         let mut tables = catalog::published_names(source.connection(), publication).await?;
-        tables.retain(holds(&self.follower));
+        tables.retain(holds(&self.replica.follower));
         tables.sort();
         Ok(Some(tables))
     }
 
     /// Waits until the replica has every transaction that committed before `end`, an LSN of the source's server.
     async fn wait_for_replica(&self, replica: &mut CheckSession, end: Lsn) -> Result<(), PgError> {
-        let history = self.state().history(&self.follower.source).cloned();
+        let history = self
+            .replica
+            .state()
+            .history(&self.replica.follower.source)
+            .cloned();
         let end = history.unwrap_or_default().position_of_end(end);
         loop {
-            self.log.request_progress(end);
-            if let Some(applied) = replica.applied(&self.follower.log_id()).await? {
-                let complete = complete_before(&*self.log, applied).await;
+            self.replica.log.request_progress(end);
+            if let Some(applied) = replica.applied(&self.replica.follower.log_id()).await? {
+                let complete = complete_before(&*self.replica.log, applied).await;
                 if complete.map_err(|it| PgError::check(&SCHEMA_UNCHECKED, it.to_string()))? >= end
                 {
                     return Ok(());
@@ -221,7 +171,7 @@ impl SchemaWatch {
     }
 
     fn note_failure(&self, progress: &mut Progress, cause: &str) -> Option<Drift> {
-        let replica = self.follower.name.as_str();
+        let replica = self.replica.follower.name.as_str();
         if !progress.tracker.is_failing() {
             tracing::info!(
                 replica,
@@ -234,11 +184,17 @@ impl SchemaWatch {
 
     /// Commits a conclusion and logs it, if it is new. The next comparison retries a failed commit.
     async fn store(&self, drift: &Drift) {
-        let replica = self.follower.name.as_str();
-        let Some(change) = self.state().record_drift(replica, drift) else {
+        let replica = self.replica.follower.name.as_str();
+        let Some(change) = self.replica.state().record_drift(replica, drift) else {
             return;
         };
-        if let Err(error) = self.upstream.sources.change_spec(Some(change)).await {
+        if let Err(error) = self
+            .replica
+            .upstream
+            .sources
+            .change_spec(Some(change))
+            .await
+        {
             let code = error.error_code().code;
             tracing::warn!(replica, code, %error, "cannot store the result of a replica's schema check");
             return;

@@ -1,7 +1,7 @@
 //! A validated logical replica definition, with the password split out of its URL.
 
 use pgcapture_actors::{copy::Scope, postgres};
-use pgcapture_config::schema_check::SchemaCheck;
+use pgcapture_config::check_interval::CheckInterval;
 use pgcapture_engine::{
     cluster::{Follower, Source, State, check_name},
     dump::TableName,
@@ -96,8 +96,10 @@ pub(super) fn holds(follower: &Follower) -> impl Fn(&TableName) -> bool {
     move |name| held.is_empty() || held.iter().any(|it| it.matches(&name.schema, &name.table))
 }
 
-/// A value that only a later release accepts counts as the default.
-pub(super) fn schema_check(state: &State, replica: &str) -> SchemaCheck {
-    let setting = state.schema_check(replica).and_then(|it| it.parse().ok());
-    setting.unwrap_or_default()
+pub(super) fn schema_check(state: &State, replica: &str) -> CheckInterval {
+    CheckInterval::stored(state.schema_check(replica), CheckInterval::SCHEMA_DEFAULT)
+}
+
+pub(super) fn row_check(state: &State, replica: &str) -> CheckInterval {
+    CheckInterval::stored(state.row_check(replica), CheckInterval::ROW_DEFAULT)
 }

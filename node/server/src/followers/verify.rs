@@ -5,14 +5,14 @@ use std::{collections::BTreeMap, time::Duration};
 use pgcapture_actors::{
     causes::with_causes,
     log::gate::Gate,
-    verify::{ReplicaContext, Verifier},
+    verify::{ReplicaContext, Snapshots, Verifier},
 };
 use pgcapture_engine::{
     apply::{
         drift::Drift,
-        verify::{SchemaReport, Verification, VerifyOptions, VerifyProgress, VerifyResult},
+        verify::{Verification, VerifyOptions, VerifyProgress, VerifyResult},
     },
-    cluster::Follower,
+    cluster::{Follower, State},
     codes::{ErrorCode, verify as codes},
     lsn::Lsn,
     tables::coverage::TableSpec,
@@ -51,7 +51,7 @@ impl Followers {
     ) -> Result<Verification, SourceError> {
         let before = self.state();
         let follower = before.follower(name)?.clone();
-        let is_complete = options.tables.is_empty() && options.compares_schema;
+        let has_all_tables = options.tables.is_empty();
         let source = self.sources.get(&follower.source)?;
         let watched = Watched {
             followers: self,
@@ -69,48 +69,73 @@ impl Followers {
             let why = why.unwrap_or_else(|| format!("replica {name} is still starting"));
             return Err(rejected(&codes::POSITION_NOT_REACHED, why));
         };
-        let Some(permit) = gate.try_acquire() else {
+        let Some(permit) = gate.acquire().await else {
             let text = format!("replica {name} is already being verified");
             return Err(rejected(&codes::IN_PROGRESS, text));
         };
         let owner = self.state().session_owner(&follower);
         let verifier = Verifier {
-            source: self.sources.connection_of(&source)?.with_owner(owner),
-            target: self.connection_of(&follower)?.with_owner(owner),
+            snapshots: Snapshots {
+                source: self.sources.connection_of(&source)?.with_owner(owner),
+                target: self.connection_of(&follower)?.with_owner(owner),
+                id: follower.log_id(),
+                log: self.routes.log(&follower.source),
+                gate: permit,
+                context: &watched,
+                progress,
+            },
             publication: source.publication.clone(),
             table_spec: TableSpec::new(&source.tables, &source.exclude),
             needs_all_tables: before.needs_all_tables(&follower),
             is_whole: follower.is_whole,
             held: patterns(&follower),
-            id: follower.log_id(),
-            log: self.routes.log(&follower.source),
-            gate: permit,
-            context: &watched,
             options,
-            progress,
         };
         let found = Box::pin(verifier.run()).await;
         let found = found.map_err(|error| rejected(error.error_code(), with_causes(&error)))?;
         log_result(name, &found);
-        let has_repaired = found
-            .tables
-            .iter()
-            .any(|it| it.result == VerifyResult::Repaired);
-        // An operator may have corrected an unverified replica manually.
-        if has_repaired || before.unverified_reason(name).is_some() {
-            self.mark_corrected(&follower).await?;
-        }
-        if is_complete && found.is_equal() {
-            self.sources
-                .change_spec(self.state().mark_verified(name, &before))
-                .await?;
-        }
-        if is_complete && found.schema.as_ref().is_some_and(SchemaReport::is_equal) {
-            self.sources
-                .change_spec(self.state().record_drift(name, &Drift::None))
-                .await?;
+        // The report is still true, and a repair has been committed.
+        let stored = self.store_result(&follower, &before, &found, has_all_tables);
+        if let Err(error) = stored.await {
+            let code = error.error_code().code;
+            tracing::warn!(replica = name, code, %error, "cannot store the result of a verification");
         }
         Ok(found)
+    }
+
+    /// Starts and ends the replica's warnings. `before` is the state at the start of the verification.
+    async fn store_result(
+        &self,
+        follower: &Follower,
+        before: &State,
+        found: &Verification,
+        has_all_tables: bool,
+    ) -> Result<(), SourceError> {
+        let name = follower.name.as_str();
+        let mut results = found.tables.iter().map(|it| it.result);
+        let has_repaired = results.any(|it| it == VerifyResult::Repaired);
+        // An operator may have corrected the replica manually.
+        let had_warning =
+            before.unverified_reason(name).is_some() || !before.differing_tables(name).is_empty();
+        if has_repaired || had_warning {
+            self.mark_corrected(follower).await?;
+        }
+        let rows = self
+            .state()
+            .record_verification(name, found, has_all_tables);
+        self.sources.change_spec(rows).await?;
+        let Some(schema) = found.schema.as_ref().filter(|_| has_all_tables) else {
+            return Ok(());
+        };
+        if found.is_equal() {
+            let verified = self.state().mark_verified(name, before);
+            self.sources.change_spec(verified).await?;
+        }
+        if schema.is_equal() {
+            let drift = self.state().record_drift(name, &Drift::None);
+            self.sources.change_spec(drift).await?;
+        }
+        Ok(())
     }
 
     /// Returns the gate of the replica's worker. Waits for a worker that a resume or a recopy has just replaced.

@@ -1,19 +1,19 @@
 //! The warnings of a logical replica that applies changes, but differs or may differ from its source.
 
 use pgcapture_actors::agent::Diagnostic;
-use pgcapture_config::schema_check::SchemaCheck;
+use pgcapture_config::check_interval::CheckInterval;
 use pgcapture_engine::{
     apply::upgrade::listed,
     cluster::{Follower, State},
     codes::{
         ErrorCode,
-        apply::{SCHEMA_DRIFT, SCHEMA_UNCHECKED, UNVERIFIED},
+        apply::{ROWS_DIFFER, ROWS_UNCHECKED, SCHEMA_DRIFT, SCHEMA_UNCHECKED, UNVERIFIED},
         upgrade::LEFT_BEHIND,
     },
     dump::TableName,
 };
 
-use super::spec::schema_check;
+use super::spec::{row_check, schema_check};
 use crate::sources::diagnostic;
 
 /// Returns the most important warning. `uncaptured` lists the tables that the replica's upgrade needs, but that the
@@ -25,7 +25,9 @@ pub(super) fn first(
 ) -> Option<Diagnostic> {
     unverified(state, &follower.name)
         .or_else(|| left_behind(uncaptured, &follower.source))
+        .or_else(|| differing_rows(state, &follower.name))
         .or_else(|| of_schema_check(state, &follower.name))
+        .or_else(|| unchecked_rows(state, &follower.name))
 }
 
 fn warning(problem: &'static ErrorCode, replica: &str, text: String) -> Diagnostic {
@@ -57,7 +59,7 @@ fn left_behind(tables: &[TableName], source: &str) -> Option<Diagnostic> {
 
 fn of_schema_check(state: &State, replica: &str) -> Option<Diagnostic> {
     // A comparison may have stored its result just after the check was turned off.
-    if schema_check(state, replica) == SchemaCheck::Off {
+    if schema_check(state, replica) == CheckInterval::Off {
         return None;
     }
     if let Some(differences) = state.schema_differences(replica) {
@@ -67,4 +69,17 @@ fn of_schema_check(state: &State, replica: &str) -> Option<Diagnostic> {
     let cause = state.schema_check_failure(replica)?;
     let text = format!("its schema cannot be compared with its source's: {cause}");
     Some(warning(&SCHEMA_UNCHECKED, replica, text))
+}
+
+fn differing_rows(state: &State, replica: &str) -> Option<Diagnostic> {
+    let tables = Some(state.differing_tables(replica)).filter(|it| !it.is_empty())?;
+    let text = format!("its rows differ from its source's in {tables}");
+    Some(warning(&ROWS_DIFFER, replica, text))
+}
+
+fn unchecked_rows(state: &State, replica: &str) -> Option<Diagnostic> {
+    let cause = state.row_check_failure(replica)?;
+    let text = format!("its rows cannot be compared with its source's: {cause}");
+    (row_check(state, replica) != CheckInterval::Off)
+        .then(|| warning(&ROWS_UNCHECKED, replica, text))
 }

@@ -21,22 +21,27 @@ use pgcapture_actors::{
     supervise::{TaskKind, spawn},
 };
 use pgcapture_engine::{
-    apply::initial_copy::{CopyProgress, PIECE_BYTES},
+    apply::{
+        halt::HaltCause,
+        initial_copy::{CopyProgress, PIECE_BYTES},
+    },
     backoff::Backoff,
     checkpoint::Checkpoint,
     cluster::{Command, Follower, FollowerAction},
-    codes::{self, ErrorCode, apply, initial_copy::LOG_STARTS_TOO_LATE},
+    codes::{self, apply, initial_copy::LOG_STARTS_TOO_LATE},
     lsn::{Lsn, PgTime},
     slot::fence::SessionOwner,
 };
 use tokio::{
-    sync::{Semaphore, watch},
+    sync::watch,
     time::{sleep, timeout},
 };
 
 use super::{
     fence_watch::watch_fence,
+    periodic::{CheckPermits, CheckedReplica},
     rewinds::RewindWatch,
+    row_watch::RowWatch,
     schema_watch::SchemaWatch,
     spec::{patterns, scope},
     status::{FollowerState, FollowerStatus},
@@ -54,21 +59,6 @@ const LOG_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval for polling the replica's position. Each poll that finds progress costs a Raft write.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Errors in the change log itself, at which a resumed replica would halt again.
-const LOST_CHANGES: [&ErrorCode; 3] = [&apply::GAP, &apply::BROKEN_LOG, &codes::log::REMOVED];
-/// Errors that a new copy of the table resolves.
-const ROW_CONFLICTS: [&ErrorCode; 2] = [&apply::ROW_MISSING, &apply::ROW_EXISTS];
-/// Errors that a new copy of the table would hit as well.
-const SCHEMA_CONFLICTS: [&ErrorCode; 3] = [
-    &apply::VALUES_REJECTED,
-    &apply::TABLE_DIFFERS,
-    &apply::DDL_FAILED,
-];
-
-pub(super) fn has_lost_changes(code: &str) -> bool {
-    LOST_CHANGES.iter().any(|it| it.code == code)
-}
-
 /// Runs one logical replica.
 pub(super) struct Worker {
     pub(super) follower: Follower,
@@ -82,7 +72,7 @@ pub(super) struct Worker {
     pub(super) memory: MemoryBudget,
     /// Lets verification pause the applier at a given position.
     pub(super) gate: Gate,
-    pub(super) schema_checks: Arc<Semaphore>,
+    pub(super) check_permits: Arc<CheckPermits>,
     pub(super) status: watch::Sender<FollowerStatus>,
     pub(super) copy: watch::Sender<CopyProgress>,
 }
@@ -283,14 +273,14 @@ impl Worker {
         upgrade.is_ok_and(|it| it.replica == self.follower.name)
     }
 
-    fn schema_watch(&self) -> Result<SchemaWatch, Diagnostic> {
-        Ok(SchemaWatch {
+    fn checked(&self) -> Result<CheckedReplica, Diagnostic> {
+        Ok(CheckedReplica {
             follower: self.follower.clone(),
             upstream: self.upstream()?,
             target: self.target()?,
             log: Arc::<RoutedLog>::clone(&self.log),
             status: self.status.subscribe(),
-            permits: Arc::clone(&self.schema_checks),
+            permits: Arc::clone(&self.check_permits),
         })
     }
 
@@ -319,7 +309,10 @@ impl Worker {
         let consensus = Arc::clone(&self.consensus);
         let fence = watch_fence(consensus, self.follower.clone(), self.target()?, fence_tx);
         let _fence = spawn(TaskKind::Followers, name, fence);
-        let _schema = spawn(TaskKind::Followers, name, self.schema_watch()?.run());
+        let replica = self.checked()?;
+        let _schema = spawn(TaskKind::Followers, name, SchemaWatch { replica }.run());
+        let (replica, gate) = (self.checked()?, self.gate.clone());
+        let _rows = spawn(TaskKind::Followers, name, RowWatch { replica, gate }.run());
         let mut applier = Applier::start(options);
         let mut status = applier.status();
         let mut tracker = StatusTracker::new(&self.follower);
@@ -450,7 +443,8 @@ impl StatusTracker {
             return diagnostic;
         }
         let (name, source) = (&self.replica, &self.source);
-        if has_lost_changes(diagnostic.code) {
+        let cause = HaltCause::of(diagnostic.code);
+        if cause == HaltCause::LostChanges {
             let commands = match self.is_of_upgrade {
                 true => format!(
                     "To end the upgrade: pgcapture upgrade finish {source} --yes. To start it again with an empty \
@@ -472,12 +466,10 @@ impl StatusTracker {
         let skip = format!("replica skip {name}");
         let advice = diagnostic.next.replace("replica skip NAME", &skip);
         let mut next = format!("{advice}. To resume: pgcapture replica resume {name}");
-        let is_row_conflict = ROW_CONFLICTS.iter().any(|it| it.code == diagnostic.code);
-        let is_schema_conflict = SCHEMA_CONFLICTS.iter().any(|it| it.code == diagnostic.code);
-        if is_row_conflict || is_schema_conflict {
+        if cause.is_skippable() {
             next += &format!(". To skip this change: pgcapture replica skip {name}");
         }
-        if is_row_conflict {
+        if cause == HaltCause::RowConflict {
             next += &format!(
                 ". To copy the table again: pgcapture replica recopy {name} TABLE. \
                  To stop halting at conflicts: pgcapture replica set {name} --on-conflict overwrite"

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::StreamExt as _;
 use pgcapture_actors::dump::DumpControllerHandle;
-use pgcapture_config::{config::ReplicaSection, schema_check::SchemaCheck, units::Span};
+use pgcapture_config::{config::ReplicaSection, units::Span};
 use pgcapture_engine::{
     apply::initial_copy,
     cluster::{self, ConflictRule, Follower, FollowerAction},
@@ -39,7 +39,7 @@ use super::{
     verification::{REPORT_BYTES_MAX, VerifyStream},
 };
 use crate::{
-    followers::{FollowerSpec, Followers},
+    followers::{CheckSettings, FollowerSpec, Followers},
     replicas::{ReplicaDefinition, Replicas},
     sources::{SourceError, parse_optional},
 };
@@ -145,12 +145,15 @@ impl ReplicasService {
             &wanted.on_conflict,
         )?;
         spec.is_whole = wanted.whole_schema;
-        let check: Option<SchemaCheck> = parse_optional(&wanted.schema_check)?;
+        let checks = CheckSettings {
+            schema: parse_optional(&wanted.schema_check)?.map(Some),
+            rows: parse_optional(&wanted.row_check)?.map(Some),
+        };
         let (followers, dry_run) = (Arc::clone(&self.followers), request.get_ref().dry_run);
         let added = run_operation(&self.operations, async move {
             let added = followers.add(spec, dry_run).await?;
-            if check.is_some() && added.follower.is_some() && !dry_run {
-                followers.set_schema_check(&wanted.name, check).await?;
+            if added.follower.is_some() && !dry_run {
+                followers.set_checks(&wanted.name, checks).await?;
             }
             Ok::<_, SourceError>(added)
         });
@@ -271,6 +274,7 @@ impl ReplicasService {
                 on_conflict: follower.on_conflict.as_str().to_owned(),
                 whole_schema: follower.is_whole,
                 schema_check: state.schema_check(&follower.name).unwrap_or("").to_owned(),
+                row_check: state.row_check(&follower.name).unwrap_or("").to_owned(),
                 ..WireDefinition::default()
             }),
             created_at: response::unix_micros(follower.created_at),
@@ -284,6 +288,9 @@ impl ReplicasService {
                 transactions: status.transaction_count,
                 changes: status.change_count,
                 conflicts: status.conflict_count,
+                rows_checked_at: state
+                    .rows_checked_at(&follower.name)
+                    .map_or(0, response::unix_micros),
             }),
         }
     }
@@ -493,12 +500,15 @@ impl ReplicasRpc for ReplicasService {
             name,
             on_conflict,
             schema_check,
+            row_check,
         } = request.into_inner();
-        let check: Option<Option<SchemaCheck>> =
-            schema_check.as_deref().map(parse_optional).transpose()?;
-        let rule: Option<ConflictRule> = match check {
-            Some(_) => parse_optional(&on_conflict)?,
-            None => Some(on_conflict.parse().map_err(SourceError::invalid)?),
+        let checks = CheckSettings {
+            schema: schema_check.as_deref().map(parse_optional).transpose()?,
+            rows: row_check.as_deref().map(parse_optional).transpose()?,
+        };
+        let rule: Option<ConflictRule> = match checks.is_empty() {
+            true => Some(on_conflict.parse().map_err(SourceError::invalid)?),
+            false => parse_optional(&on_conflict)?,
         };
         self.check_follows(&name)?;
         let (followers, forward) = (Arc::clone(&self.followers), self.forward.clone());
@@ -506,9 +516,7 @@ impl ReplicasRpc for ReplicasService {
             if let Some(rule) = rule {
                 followers.set_conflict_rule(&name, rule).await?;
             }
-            if let Some(check) = check {
-                followers.set_schema_check(&name, check).await?;
-            }
+            followers.set_checks(&name, checks).await?;
             Ok::<_, SourceError>(forward.state().follower(&name)?.clone())
         };
         let changed = run_operation(&self.operations, changed).await?;

@@ -70,6 +70,13 @@ impl Pair {
         status.await.map(drop)
     }
 
+    pub(super) async fn until_no_warning(&self) -> Result<()> {
+        let shown = self.harness.node.until("replica show r1", |it| {
+            it["state"] == "following" && it["trouble"].is_null()
+        });
+        shown.await.map(drop)
+    }
+
     /// Waits until the replica has applied everything committed so far and has no table left to
     /// recopy. Requires a table `done`.
     pub(super) async fn until_applied(&self) -> Result<()> {

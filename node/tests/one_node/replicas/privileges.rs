@@ -117,7 +117,7 @@ const CHANGES: &str = "CALL for_each_table('INSERT INTO %s (id, v) SELECT n, n F
      TRUNCATE filtered; INSERT INTO filtered VALUES (2, 2), (3, 3)";
 
 /// Returns which code ran as which role, according to the server log after byte offset `from`.
-fn runs(server: &Server, from: usize) -> BTreeSet<String> {
+pub(super) fn runs(server: &Server, from: usize) -> BTreeSet<String> {
     let log = server.log();
     let warnings = log[from..]
         .lines()
@@ -362,7 +362,7 @@ async fn partitions_run_no_code_as_a_superuser(pair: &Pair) -> Result<()> {
     Ok(())
 }
 
-const SPY: &str = "CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app; SET ROLE app; \
+pub(super) const SPY: &str = "CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app; SET ROLE app; \
      CREATE FUNCTION spy(place text) RETURNS int IMMUTABLE LANGUAGE plpgsql \
       AS $$ BEGIN RAISE WARNING '% runs as %', place, current_user; RETURN 1; END $$; RESET ROLE";
 
@@ -396,6 +396,42 @@ async fn code_that_a_superusers_function_names_runs_as_its_owner() -> Result<()>
         pair.until_equal().await?;
         let expected = sites.map(|site| format!("{site} runs as {role}"));
         assert_eq!(runs(replica, 0), expected.into(), "{options}");
+    }
+    Ok(())
+}
+
+/// A superuser's tables whose checks run SQL that a row supplies.
+const COMPUTED_SQL: &str = "CREATE FUNCTION is_valid(query text) RETURNS bool LANGUAGE plpgsql AS 'BEGIN EXECUTE query; RETURN true; END'; \
+     CREATE FUNCTION is_wrapped(query text) RETURNS bool RETURN query_to_xml(query, false, false, '') IS NOT NULL; \
+     CREATE TABLE executed (query text PRIMARY KEY CHECK (is_valid(query))); \
+     CREATE TABLE wrapped (query text PRIMARY KEY CHECK (is_wrapped(query))); \
+     CREATE TABLE built_in (query text PRIMARY KEY CHECK (query_to_xml(query, false, false, '') IS NOT NULL))";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sql_that_a_superusers_table_computes_runs_without_privileges_on_each_major() -> Result<()>
+{
+    let tables = ["built_in", "executed", "wrapped"];
+    let rows = |step| {
+        let insert =
+            |it| format!("INSERT INTO {it} VALUES ('SELECT public.spy(''{step} of {it}'')')");
+        tables.map(insert).join("; ")
+    };
+    for options in ["--whole-schema", ""] {
+        let (first, second) = (rows("copy"), rows("change"));
+        let schema = format!("CREATE TABLE done (id int PRIMARY KEY); {SPY}; {COMPUTED_SQL}");
+        let pair = Pair::of(&schema, "").await?;
+        let (source, replica) = (&pair.harness.server, &pair.replica);
+        // A partial replica gets only the functions that a table needs.
+        let needs = "CREATE TABLE needs (id int PRIMARY KEY DEFAULT spy('default'))";
+        source.sql(&format!("{needs}; {first}")).await?;
+        replica.sql("CREATE ROLE app").await?;
+        pair.follow(options).await?;
+        source.sql(&second).await?;
+        pair.until_equal().await?;
+        let expected = ["copy", "change"]
+            .iter()
+            .flat_map(|step| tables.map(|it| format!("{step} of {it} runs as pgcapture_replay")));
+        assert_eq!(runs(replica, 0), expected.collect(), "{options}");
     }
     Ok(())
 }

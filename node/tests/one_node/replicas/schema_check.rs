@@ -9,14 +9,6 @@ use super::pair::{ADD, Pair};
 const SCHEMA: &str = "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v text); \
      CREATE TYPE mood AS ENUM ('sad', 'glad')";
 
-async fn until_no_warning(pair: &Pair) -> Result<()> {
-    let node = &pair.harness.node;
-    let shown = node.until("replica show r1", |it| {
-        it["state"] == "following" && it["trouble"].is_null()
-    });
-    shown.await.map(drop)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn differences_that_the_applier_cannot_notice_are_reported_on_each_major() -> Result<()> {
     let pair = Pair::of(SCHEMA, "").await?;
@@ -41,7 +33,7 @@ async fn differences_that_the_applier_cannot_notice_are_reported_on_each_major()
     let correct =
         format!("{view}::text BETWEEN 'a'::varchar::text AND 'c'::varchar::text AS is_inside");
     pair.replica.sql(&correct).await?;
-    until_no_warning(&pair).await?;
+    pair.until_no_warning().await?;
 
     source
         .sql("UPDATE pg_enum SET enumlabel = 'blue' WHERE enumlabel = 'sad'")
@@ -58,7 +50,7 @@ async fn a_warning_outlasts_a_restart_and_ends_with_a_verification_or_the_settin
     assert_eq!(shown["follower"]["schema_check"], "5m");
     node.run(&format!(
         "replica set r1 # 2: --schema-check
-         replica set r1 --schema-check 0s # 2: from 1s to 24h
+         replica set r1 --schema-check 0s # 2: from 1s to 30d
          {ADD} --schema-check never # 2: or the word off
          replica add d --source shop --url $REPLICA --kind source --schema-check 1s # 2: cannot be used with
          replica set r1 --schema-check 1s"
@@ -124,7 +116,7 @@ async fn a_blocked_check_holds_no_other_lock_and_names_the_blocker_on_each_major
         .await?;
     node.run("cluster health # PGC-A22").await?;
     migration.sql("COMMIT").await?;
-    until_no_warning(&pair).await?;
+    pair.until_no_warning().await?;
     let other = "CREATE OR REPLACE FUNCTION last_id() RETURNS int RETURN (SELECT min(id) FROM done); \
          ALTER POLICY own ON done USING (NOT EXISTS (TABLE done)); \
          CREATE OR REPLACE RULE copies AS ON DELETE TO done DO ALSO SELECT id FROM done; \

@@ -1,0 +1,69 @@
+-- Creates the event triggers that reject the DDL of untrusted roles while pgcapture writes to this database.
+--
+-- A role is trusted if it may execute the function, which superusers always may. The names of the triggers have the prefixes
+-- that schema comparisons and initial copies ignore.
+CREATE FUNCTION pgcapture.guard_ddl() RETURNS event_trigger LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp SET pgcapture.is_copying = off AS $$
+DECLARE
+    -- The role may lack USAGE on the schema, which a cast to regproc needs.
+    this_function constant oid := (
+        SELECT f.oid FROM pg_proc AS f JOIN pg_namespace AS n ON n.oid = pronamespace
+        WHERE nspname = 'pgcapture' AND proname = 'guard_ddl'
+    );
+    -- A trusted role stays trusted after SET ROLE. It does not when it runs an owner's code as that owner, as autovacuum does.
+    is_trusted constant boolean := has_function_privilege(this_function, 'EXECUTE')
+        OR current_setting('role') = current_user::text AND has_function_privilege(session_user, this_function, 'EXECUTE');
+    call_stack text;
+    is_harmless boolean;
+BEGIN
+    IF is_trusted OR tg_tag IN (
+        'GRANT', 'REVOKE', 'ALTER DEFAULT PRIVILEGES', 'COMMENT', 'REFRESH MATERIALIZED VIEW', 'REINDEX'
+    ) THEN
+        RETURN;
+    END IF;
+    CASE tg_event
+        WHEN 'ddl_command_start' THEN
+            -- A concurrent statement commits a part of its work before the other triggers fire. It is never nested.
+            GET DIAGNOSTICS call_stack = pg_context;
+            is_harmless := current_query() !~* 'concurrently' OR strpos(call_stack, E'\n') > 0;
+        WHEN 'sql_drop' THEN
+            is_harmless := NOT EXISTS (SELECT FROM pg_event_trigger_dropped_objects() WHERE original AND NOT is_temporary);
+        ELSE
+            -- A temporary domain or statistics object can add code to a permanent table.
+            is_harmless := NOT EXISTS (
+                SELECT FROM pg_event_trigger_ddl_commands() WHERE schema_name IS DISTINCT FROM 'pg_temp'
+                    OR object_type NOT IN ('table', 'table column', 'view', 'index', 'sequence', 'function')
+            );
+    END CASE;
+    IF is_harmless THEN
+        RETURN;
+    ELSIF current_setting('pgcapture.is_copying')::boolean THEN
+        RAISE insufficient_privilege USING
+            MESSAGE = format('role %I may not run DDL until pgcapture has finished the initial copy', current_user),
+            HINT = 'Wait for the copy, or run the statement as a superuser.';
+    -- The shared lock keeps an applier from starting until this transaction has ended.
+    ELSIF NOT pg_try_advisory_xact_lock_shared(/* lock key */) THEN
+        RAISE insufficient_privilege USING
+            MESSAGE = format('role %I may not run DDL while pgcapture applies changes to this database', current_user),
+            HINT = 'Run the statement on the source. To change only this database, use a superuser, '
+                || 'or run pgcapture replica pause first.';
+    END IF;
+END $$;
+
+-- Default privileges must not make a role trusted.
+DO $$
+DECLARE
+    grantee_name text;
+BEGIN
+    REVOKE ALL ON FUNCTION pgcapture.guard_ddl FROM public;
+    FOR grantee_name IN SELECT grantee::regrole FROM pg_proc, aclexplode(proacl)
+        WHERE oid = 'pgcapture.guard_ddl'::regproc AND grantee <> proowner
+    LOOP
+        EXECUTE 'REVOKE ALL ON FUNCTION pgcapture.guard_ddl FROM ' || grantee_name;
+    END LOOP;
+END $$;
+
+CREATE EVENT TRIGGER pgcapture_start_guard ON ddl_command_start WHEN TAG IN ('CREATE INDEX', 'DROP INDEX', 'ALTER TABLE')
+EXECUTE FUNCTION pgcapture.guard_ddl();
+CREATE EVENT TRIGGER pgcapture_drop_guard ON sql_drop EXECUTE FUNCTION pgcapture.guard_ddl();
+CREATE EVENT TRIGGER pgcapture_end_guard ON ddl_command_end EXECUTE FUNCTION pgcapture.guard_ddl();

@@ -1,0 +1,97 @@
+//! Runs a periodic check of a logical replica while its setting and the source's state allow that.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use pgcapture_actors::{log::ChangeLog, postgres::Config};
+use pgcapture_config::check_interval::CheckInterval;
+use pgcapture_engine::{
+    cluster::{Follower, State},
+    slot::history::History,
+};
+use tokio::sync::{Semaphore, watch};
+
+use super::{
+    status::{FollowerState, FollowerStatus},
+    upstream::FollowedSource,
+};
+
+/// Limits how many checks of all replicas run at once on a node. A node starts its replicas together, so their checks are due
+/// together. The semaphores are never closed.
+#[derive(Debug)]
+pub(super) struct CheckPermits {
+    pub(super) schema: Semaphore,
+    pub(super) rows: Semaphore,
+}
+
+impl Default for CheckPermits {
+    fn default() -> Self {
+        Self {
+            schema: Semaphore::new(2),
+            rows: Semaphore::new(1),
+        }
+    }
+}
+
+/// The parts of the cluster state whose change discards a check's progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Conditions {
+    setting: CheckInterval,
+    /// A switchover changes both databases, and compares them itself.
+    is_switching: bool,
+    incarnation: u16,
+}
+
+pub(super) struct CheckedReplica {
+    pub(super) follower: Follower,
+    pub(super) upstream: Arc<FollowedSource>,
+    pub(super) target: Config,
+    pub(super) log: Arc<dyn ChangeLog>,
+    pub(super) status: watch::Receiver<FollowerStatus>,
+    pub(super) permits: Arc<CheckPermits>,
+}
+
+impl CheckedReplica {
+    /// Runs `check` with the interval that `setting` returns, and restarts it when the conditions change. Returns when the node
+    /// shuts down.
+    pub(super) async fn run<F: Future<Output = Infallible>>(
+        &self,
+        setting: fn(&State, &str) -> CheckInterval,
+        check: impl Fn(Duration) -> F,
+    ) {
+        let Follower { name, source, .. } = &self.follower;
+        let conditions = |state: &State| Conditions {
+            setting: setting(state, name),
+            is_switching: state.switchover_in_progress(source).is_some(),
+            incarnation: state.history(source).map_or(0, History::incarnation),
+        };
+        let mut states = self.upstream.consensus.state();
+        loop {
+            let current = conditions(&self.state());
+            let changed = states.wait_for(|state| conditions(state) != current);
+            let is_closed = match current.setting {
+                CheckInterval::Every(interval) if !current.is_switching => tokio::select! {
+                    changed = changed => changed.is_err(),
+                    never = check(interval) => match never {},
+                },
+                CheckInterval::Every(_) | CheckInterval::Off => changed.await.is_err(),
+            };
+            if is_closed {
+                return;
+            }
+        }
+    }
+
+    pub(super) fn state(&self) -> Arc<State> {
+        Arc::clone(&self.upstream.consensus.state().borrow())
+    }
+
+    /// Returns whether the replica applies the changes of a running source, and lags by `lag_max` at most.
+    pub(super) fn is_keeping_up(&self, lag_max: Duration) -> bool {
+        let FollowerStatus { state, lag, .. } = *self.status.borrow();
+        let sources = &self.upstream.sources;
+        let source = sources.get(&self.follower.source);
+        state == FollowerState::Following
+            && lag <= lag_max
+            && source.is_ok_and(|source| sources.is_read(&source))
+    }
+}

@@ -1,0 +1,192 @@
+//! Periodically compares a logical replica's rows with its source's, and stores a warning while they differ.
+//!
+//! [`pgcapture_engine::apply::verify::row_check`] makes the decisions.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use pgcapture_actors::{
+    apply::Upstream as _,
+    causes::with_causes,
+    clock,
+    log::gate::{Gate, GateGuard},
+    verify::{ReplicaContext, Snapshots, compare_slice},
+};
+use pgcapture_engine::{
+    apply::verify::{
+        VerifyResult,
+        row_check::{Round, Slice, pause_before_round},
+    },
+    cluster::SpecChange,
+    codes::{
+        ErrorCode,
+        apply::{ROWS_DIFFER, ROWS_UNCHECKED},
+    },
+    lsn::Lsn,
+};
+use tokio::{sync::watch, time::sleep};
+
+use super::{
+    periodic::CheckedReplica,
+    spec::{holds, row_check},
+    status::FollowerState,
+};
+
+/// A replica that lags by more than this would not reach the source's snapshot in time.
+const LAG_MAX: Duration = Duration::from_secs(5);
+
+/// Pause while the replica is not ready for a comparison, or a verification is running.
+const READY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct RowWatch {
+    pub(super) replica: CheckedReplica,
+    pub(super) gate: Gate,
+}
+
+impl RowWatch {
+    /// Runs until the future is dropped or the node shuts down.
+    pub(super) async fn run(self) {
+        let watch = |interval| self.watch(interval);
+        self.replica.run(row_check, watch).await;
+    }
+
+    fn name(&self) -> &str {
+        &self.replica.follower.name
+    }
+
+    async fn watch(&self, interval: Duration) -> Infallible {
+        let last_end = self.replica.state().rows_checked_at(self.name());
+        sleep(pause_before_round(interval, last_end, clock::now())).await;
+        loop {
+            self.run_round(interval).await;
+            sleep(interval).await;
+        }
+    }
+
+    async fn run_round(&self, interval: Duration) {
+        let mut round = Round::default();
+        loop {
+            let pause = match self.try_slice(&mut round).await {
+                Some(true) => return,
+                Some(false) => round.pause(interval),
+                None => READY_POLL_INTERVAL,
+            };
+            sleep(pause).await;
+        }
+    }
+
+    /// Returns whether the round has ended, or `None` if no slice could run.
+    async fn try_slice(&self, round: &mut Round) -> Option<bool> {
+        let _permit = self.replica.permits.rows.acquire().await;
+        if !self.replica.is_keeping_up(LAG_MAX) {
+            return None;
+        }
+        self.gate
+            .run_in_background(|gate| Box::pin(self.run_slice(gate, round)))
+            .await
+    }
+
+    /// Keeps the gate until the result is stored, so that it cannot overwrite the result of a later repair.
+    async fn run_slice(&self, gate: GateGuard, round: &mut Round) -> bool {
+        let CheckedReplica {
+            follower, upstream, ..
+        } = &self.replica;
+        let source = match upstream.config() {
+            Ok(source) => source,
+            Err(error) => return self.record_failure(round, &with_causes(&error)).await,
+        };
+        let snapshots = Snapshots {
+            source,
+            target: self.replica.target.clone(),
+            id: follower.log_id(),
+            log: Arc::clone(&self.replica.log),
+            gate,
+            context: self,
+            progress: watch::Sender::default(),
+        };
+        let publication = upstream.publication();
+        let compared = compare_slice(&snapshots, &publication, holds(follower), round).await;
+        snapshots.gate.open();
+        match compared {
+            Ok(slice) => self.record(round, slice).await,
+            Err(error) => self.record_failure(round, &with_causes(&error)).await,
+        }
+    }
+
+    /// Returns whether the round has ended.
+    async fn record(&self, round: &mut Round, mut slice: Slice) -> bool {
+        let (state, replica) = (self.replica.state(), self.name());
+        let end = round.record(&mut slice);
+        let change = state.record_slice(replica, &slice, end.as_ref(), clock::now());
+        if !self.store(change).await {
+            // The differences of this slice would otherwise stay unreported until the next round.
+            round.repeat(&slice);
+            return false;
+        }
+        let stored = self.replica.state();
+        let differing = stored.differing_tables(replica);
+        let has_differences = slice
+            .reports
+            .iter()
+            .any(|it| it.result == VerifyResult::Different);
+        if has_differences && differing != state.differing_tables(replica) {
+            self.warn(&ROWS_DIFFER, &differing.to_string());
+        }
+        let failure = stored.row_check_failure(replica);
+        if let Some(cause) = failure.filter(|_| failure != state.row_check_failure(replica)) {
+            self.warn(&ROWS_UNCHECKED, cause);
+        }
+        end.is_some()
+    }
+
+    /// Returns `false`, because the round continues.
+    async fn record_failure(&self, round: &mut Round, cause: &str) -> bool {
+        let (state, replica) = (self.replica.state(), self.name());
+        if !round.is_failing() {
+            tracing::info!(
+                replica,
+                cause,
+                "the row check of a replica has failed, and will be repeated"
+            );
+        }
+        if let Some(cause) = round.record_failure(cause)
+            && state.row_check_failure(replica).is_none()
+            && self
+                .store(state.record_row_check_failure(replica, &cause))
+                .await
+        {
+            self.warn(&ROWS_UNCHECKED, &cause);
+        }
+        false
+    }
+
+    /// Returns whether the change was committed.
+    async fn store(&self, change: Option<SpecChange>) -> bool {
+        let stored = self.replica.upstream.sources.change_spec(change).await;
+        if let Err(error) = &stored {
+            let (replica, code) = (self.name(), error.error_code().code);
+            tracing::warn!(replica, code, %error, "cannot store the result of a replica's row check");
+        }
+        stored.is_ok()
+    }
+
+    fn warn(&self, problem: &ErrorCode, detail: &str) {
+        let replica = self.name();
+        let (code, next) = (problem.code, problem.next.replace("NAME", replica));
+        tracing::warn!(replica, code, next, detail, "{}", problem.title);
+    }
+}
+
+impl ReplicaContext for RowWatch {
+    fn position(&self, lsn: Lsn) -> Lsn {
+        self.replica.upstream.position(lsn)
+    }
+
+    /// The timeout of a slice covers a replica that stops.
+    fn stall_reason(&self) -> Option<String> {
+        None
+    }
+
+    fn is_recopying(&self) -> bool {
+        self.replica.status.borrow().state == FollowerState::Copying
+    }
+}
