@@ -38,6 +38,7 @@ pub mod lock_waits;
 pub(crate) mod old_rows;
 pub mod ownership;
 mod parameter;
+mod private_function;
 pub mod publication_switch;
 pub(crate) mod read_guard;
 mod replication;

@@ -29,6 +29,7 @@ pub mod former_source;
 pub mod initial_copy;
 pub mod late_refreshes;
 pub mod refresh_order;
+pub mod rewinds;
 pub mod schema;
 pub mod upgrade;
 pub mod verify;

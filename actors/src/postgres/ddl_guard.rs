@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     Connection, PgError, apply::position::LOCK_KEY, event_triggers::without_triggers_sql,
-    upgrade::FENCED,
+    private_function::make_private_sql, upgrade::FENCED,
 };
 
 const INSTALL: &str = include_str!("ddl_guard.sql");
@@ -80,7 +80,8 @@ async fn install(connection: &mut Connection) -> Result<bool, PgError> {
         format!("SELECT current_setting('is_superuser')::boolean AND NOT EXISTS ({OURS})");
     let is_needed: bool = connection.query_value(&is_needed, &[]).await?;
     if is_needed {
-        let install = INSTALL.replace("/* lock key */", LOCK_KEY);
+        let install =
+            INSTALL.replace("/* lock key */", LOCK_KEY) + &make_private_sql("pgcapture.guard_ddl");
         let sql = without_triggers_sql("true", &install);
         connection.batch_execute(&sql).await?;
     }

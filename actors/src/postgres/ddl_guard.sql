@@ -25,14 +25,30 @@ BEGIN
         WHEN 'ddl_command_start' THEN
             -- A concurrent statement commits a part of its work before the other triggers fire. It is never nested.
             GET DIAGNOSTICS call_stack = pg_context;
-            is_harmless := current_query() !~* 'concurrently' OR strpos(call_stack, E'\n') > 0;
+            is_harmless := current_query() !~* '\mconcurrently\M' OR strpos(call_stack, E'\n') > 0;
         WHEN 'sql_drop' THEN
             is_harmless := NOT EXISTS (SELECT FROM pg_event_trigger_dropped_objects() WHERE original AND NOT is_temporary);
         ELSE
-            -- A temporary domain or statistics object can add code to a permanent table.
+            -- A temporary domain, statistics object or row type can add code to a permanent table. A temporary child keeps
+            -- other sessions from altering its parent.
             is_harmless := NOT EXISTS (
-                SELECT FROM pg_event_trigger_ddl_commands() WHERE schema_name IS DISTINCT FROM 'pg_temp'
-                    OR object_type NOT IN ('table', 'table column', 'view', 'index', 'sequence', 'function')
+                SELECT FROM pg_event_trigger_ddl_commands() AS command
+                -- A statement also changes the children of its table.
+                LEFT JOIN LATERAL (
+                    WITH RECURSIVE tree (id) AS (
+                        SELECT command.objid UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = id
+                    )
+                    SELECT y.tableoid AS catalog, y.oid, typarray, typrelid FROM tree JOIN pg_type AS y ON typrelid = id
+                ) AS t ON command.classid = 'pg_class'::regclass
+                WHERE schema_name IS DISTINCT FROM 'pg_temp'
+                    OR object_type NOT IN ('table', 'table column', 'view', 'index', 'sequence', 'function', 'procedure')
+                    OR EXISTS (
+                        SELECT FROM pg_depend WHERE refclassid = t.catalog AND refobjid IN (t.oid, typarray) AND deptype = 'n'
+                    )
+                    OR EXISTS (
+                        SELECT FROM pg_inherits JOIN pg_class AS c ON c.oid = inhparent
+                        WHERE inhrelid = typrelid AND relpersistence <> 't'
+                    )
             );
     END CASE;
     IF is_harmless THEN
@@ -48,19 +64,6 @@ BEGIN
             HINT = 'Run the statement on the source. To change only this database, use a superuser, '
                 || 'or run pgcapture replica pause first.';
     END IF;
-END $$;
-
--- Default privileges must not make a role trusted.
-DO $$
-DECLARE
-    grantee_name text;
-BEGIN
-    REVOKE ALL ON FUNCTION pgcapture.guard_ddl FROM public;
-    FOR grantee_name IN SELECT grantee::regrole FROM pg_proc, aclexplode(proacl)
-        WHERE oid = 'pgcapture.guard_ddl'::regproc AND grantee <> proowner
-    LOOP
-        EXECUTE 'REVOKE ALL ON FUNCTION pgcapture.guard_ddl FROM ' || grantee_name;
-    END LOOP;
 END $$;
 
 CREATE EVENT TRIGGER pgcapture_start_guard ON ddl_command_start WHEN TAG IN ('CREATE INDEX', 'DROP INDEX', 'ALTER TABLE')

@@ -16,7 +16,10 @@ use pgcapture_engine::{
     codes::dump_source::OWNER_CODE, dump::TableName, tables::coverage::sql_name,
 };
 
-use super::{Connection, PgError, Row, connection::wire::Wire, quote_literal};
+use super::{
+    Connection, PgError, Row, connection::wire::Wire, private_function::make_private_sql,
+    quote_literal,
+};
 
 const INSPECT: &str = include_str!("read_guard/inspect.sql");
 const INSTALL: &str = include_str!("read_guard/install.sql");
@@ -95,8 +98,10 @@ impl OwnerReader {
     pub(super) async fn install(self, wire: &mut Wire) -> Result<(), PgError> {
         let (function, owner) = (self.function(), self.owner);
         let create = INSTALL.replace(FUNCTION, &function);
+        // No other role may read as the owner.
+        let revoke = make_private_sql(&function);
         let sql = format!(
-            "{BEFORE_INSTALL}; DROP FUNCTION IF EXISTS {function};\n{create}\n\
+            "{BEFORE_INSTALL}; DROP FUNCTION IF EXISTS {function};\n{create}\n{revoke}; \
              DO $$ BEGIN EXECUTE 'ALTER FUNCTION {function} OWNER TO ' || {owner}::regrole; END $$"
         );
         wire.query(&sql).await.map(drop)

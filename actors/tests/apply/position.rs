@@ -101,6 +101,7 @@ async fn only_one_applier_can_lock_a_database() {
     let rejected = position::lock(&mut second).await.unwrap_err();
     assert_eq!(rejected.error_code().code, "PGC-A01");
     let PositionError::Held {
+        is_ddl: false,
         database,
         holder,
         backend_pid,

@@ -11,7 +11,6 @@ mod meters;
 mod operations;
 mod periodic;
 mod repair;
-mod rewinds;
 mod row_watch;
 mod schema_watch;
 mod spec;

@@ -34,8 +34,9 @@ pub const SECOND_APPLIER: ErrorCode = ErrorCode {
     title: "another applier is writing to the database",
     text: "A database can have only one applier, whether from this pgcapture or from the Go pgcapture. The \
            applier holds an advisory lock for the duration of its session. After a failover, the new owner \
-           terminates the previous owner's applier, unless that node ran release 0.2.0 or earlier.",
-    next: "stop the other applier, or specify another database; `SELECT * FROM pg_stat_activity` \
+           terminates the previous owner's applier, unless that node ran release 0.2.0 or earlier. An applier also waits \
+           for a transaction that has run DDL while the replica was paused.",
+    next: "end that transaction, stop the other applier, or specify another database; `SELECT * FROM pg_stat_activity` \
            shows the process named in the message",
 };
 

@@ -69,8 +69,10 @@ const SEQ_MAX: u32 = i32::MAX.unsigned_abs();
 #[derive(Debug, thiserror::Error)]
 pub enum PositionError {
     /// Another session holds the apply lock.
-    #[error("changes are already being applied to database \"{database}\" by {holder}")]
+    #[error("{} database \"{database}\" by {holder}", if *is_ddl { "DDL is being run in" } else { "changes are already being applied to" })]
     Held {
+        /// The holder is a transaction that the DDL guard has admitted, not an applier.
+        is_ddl: bool,
         database: String,
         /// PID and `application_name` of the session that holds the lock.
         holder: String,
@@ -106,6 +108,7 @@ pub async fn lock(connection: &mut Connection) -> Result<(), PositionError> {
     let backend_pid: Option<i32> = row.get("pid")?;
     let application: Option<String> = row.get("application_name")?;
     Err(PositionError::Held {
+        is_ddl: row.get::<Option<String>>("mode")?.as_deref() == Some("ShareLock"),
         database: row.get("database")?,
         holder: match (backend_pid, application) {
             (Some(pid), Some(name)) => format!("process {pid} (\"{name}\")"),
@@ -124,7 +127,7 @@ pub(in crate::postgres) async fn is_locked(connection: &mut Connection) -> Resul
 
 fn holder_sql() -> String {
     format!(
-        "SELECT current_database() AS database, l.pid, a.application_name FROM (SELECT {LOCK_KEY} AS key) k \
+        "SELECT current_database() AS database, l.pid, l.mode, a.application_name FROM (SELECT {LOCK_KEY} AS key) k \
          LEFT JOIN pg_locks l ON l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 \
          AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
          AND (l.classid::bigint << 32) | l.objid::bigint = k.key \

@@ -28,16 +28,3 @@ BEGIN
         RAISE object_not_in_prerequisite_state USING MESSAGE = 'a function of the table prepared a statement';
     END IF;
 END $$;
-
--- No other role may read as the owner, whatever the default privileges are.
-DO $$
-DECLARE
-    grantee_name text;
-BEGIN
-    REVOKE ALL ON FUNCTION pg_temp.pgcapture_read FROM public;
-    FOR grantee_name IN SELECT grantee::regrole FROM pg_proc, aclexplode(proacl)
-        WHERE oid = 'pg_temp.pgcapture_read'::regproc AND grantee <> proowner
-    LOOP
-        EXECUTE 'REVOKE ALL ON FUNCTION pg_temp.pgcapture_read FROM ' || grantee_name;
-    END LOOP;
-END $$;

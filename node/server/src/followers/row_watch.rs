@@ -23,7 +23,10 @@ use pgcapture_engine::{
     },
     lsn::Lsn,
 };
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 
 use super::{
     periodic::CheckedReplica,
@@ -90,9 +93,14 @@ impl RowWatch {
         let CheckedReplica {
             follower, upstream, ..
         } = &self.replica;
+        let started = Instant::now();
         let source = match upstream.config() {
             Ok(source) => source,
-            Err(error) => return self.record_failure(round, &with_causes(&error)).await,
+            Err(error) => {
+                return self
+                    .record_failure(round, &with_causes(&error), started)
+                    .await;
+            }
         };
         let snapshots = Snapshots {
             source,
@@ -108,7 +116,10 @@ impl RowWatch {
         snapshots.gate.open();
         match compared {
             Ok(slice) => self.record(round, slice).await,
-            Err(error) => self.record_failure(round, &with_causes(&error)).await,
+            Err(error) => {
+                self.record_failure(round, &with_causes(&error), started)
+                    .await
+            }
         }
     }
 
@@ -139,7 +150,7 @@ impl RowWatch {
     }
 
     /// Returns `false`, because the round continues.
-    async fn record_failure(&self, round: &mut Round, cause: &str) -> bool {
+    async fn record_failure(&self, round: &mut Round, cause: &str, started: Instant) -> bool {
         let (state, replica) = (self.replica.state(), self.name());
         if !round.is_failing() {
             tracing::info!(
@@ -148,7 +159,7 @@ impl RowWatch {
                 "the row check of a replica has failed, and will be repeated"
             );
         }
-        if let Some(cause) = round.record_failure(cause)
+        if let Some(cause) = round.record_failure(cause, started.elapsed())
             && state.row_check_failure(replica).is_none()
             && self
                 .store(state.record_row_check_failure(replica, &cause))

@@ -92,7 +92,17 @@ impl Followers {
             options,
         };
         let found = Box::pin(verifier.run()).await;
-        let found = found.map_err(|error| rejected(error.error_code(), with_causes(&error)))?;
+        let found = found.map_err(|error| {
+            let status = self.status(&follower);
+            let is_retrying = status.state == FollowerState::Retrying;
+            let cause = status.diagnostic.filter(|_| is_retrying);
+            let cause =
+                cause.map(|it| format!("; the replica is retrying after {}: {}", it.code, it.text));
+            rejected(
+                error.error_code(),
+                with_causes(&error) + &cause.unwrap_or_default(),
+            )
+        })?;
         log_result(name, &found);
         // The report is still true, and a repair has been committed.
         let stored = self.store_result(&follower, &before, &found, has_all_tables);

@@ -6,6 +6,7 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
+use jiff::Timestamp;
 use metrics::{Counter, Gauge, counter, gauge};
 use pgcapture_actors::{
     agent::Diagnostic,
@@ -24,6 +25,7 @@ use pgcapture_engine::{
     apply::{
         halt::HaltCause,
         initial_copy::{CopyProgress, PIECE_BYTES},
+        rewinds::{Positions, RewindWatch},
     },
     backoff::Backoff,
     checkpoint::Checkpoint,
@@ -40,7 +42,6 @@ use tokio::{
 use super::{
     fence_watch::watch_fence,
     periodic::{CheckPermits, CheckedReplica},
-    rewinds::RewindWatch,
     row_watch::RowWatch,
     schema_watch::SchemaWatch,
     spec::{patterns, scope},
@@ -250,20 +251,28 @@ impl Worker {
         Ok(cursor.map(|it| it.low_watermark))
     }
 
-    /// Returns `false` if this must be repeated before the subscription moves.
+    /// Stores a warning if the applier has resumed before a correction. Returns `false` if this must be repeated before the
+    /// subscription moves, because its position is the only evidence that outlasts a restart.
     async fn observe_rewind(&self, rewinds: &mut RewindWatch, status: &ApplyStatus) -> bool {
-        let (state, replica) = (
-            Arc::clone(&self.consensus.state().borrow()),
+        let (replica, positions) = (
             &self.follower.name,
+            Positions {
+                resumed_at: status.resumed_at,
+                resume_count: status.resume_count,
+                durable: status.durable,
+            },
         );
-        let observed = rewinds
-            .observe(&self.sources, &state, replica, status)
-            .await;
-        if let Err(error) = &observed {
+        let change = rewinds.rewound_to(positions).and_then(|at| {
+            let (state, now) = (self.consensus.state(), format!("{:.0}", Timestamp::now()));
+            state.borrow().mark_rewound(replica, at.lsn, &now)
+        });
+        if let Err(error) = self.sources.change_spec(change).await {
             let code = error.error_code().code;
             tracing::warn!(replica, code, %error, "cannot store that a replica may have lost a correction");
+            return false;
         }
-        observed.is_ok()
+        rewinds.advance(positions);
+        true
     }
 
     fn is_of_upgrade(&self) -> bool {

@@ -48,6 +48,7 @@ async fn an_owner_cannot_change_its_objects_while_changes_are_applied_on_each_ma
         "CREATE INDEX CONCURRENTLY late ON t (id) WHERE spy('index') > 0",
         "ALTER DOMAIN amount ADD CHECK (spy('domain') > 0) NOT VALID",
         "CREATE STATISTICS pg_temp.s ON (id + spy('statistics')) FROM t",
+        "CREATE TEMP TABLE child () INHERITS (t)",
         "ALTER TABLE t RENAME TO old",
         "DROP TABLE t",
         "DO $$ BEGIN SET pgcapture.replaying = on; DROP TABLE t; END $$",
@@ -60,6 +61,7 @@ async fn an_owner_cannot_change_its_objects_while_changes_are_applied_on_each_ma
     );
     for statement in [
         "CREATE TEMP TABLE own (id serial PRIMARY KEY); CREATE INDEX ON own (id); ALTER TABLE own ADD v int; DROP TABLE own",
+        "CREATE TEMP TABLE own (runs_concurrently bool); CREATE INDEX ON own (runs_concurrently)",
         "REFRESH MATERIALIZED VIEW CONCURRENTLY total",
         "GRANT SELECT ON t TO PUBLIC",
     ] {
@@ -95,17 +97,25 @@ async fn code_that_an_owner_adds_to_a_paused_replica_runs_as_that_owner() -> Res
     let hooks = "SET SESSION AUTHORIZATION app; BEGIN; \
          CREATE FUNCTION fired() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM public.spy('trigger'); RETURN NEW; END $$; \
          CREATE TRIGGER own BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION fired(); ALTER TABLE t ENABLE ALWAYS TRIGGER own; \
-         CREATE RULE own AS ON INSERT TO ruled DO ALSO SELECT spy('rule'); ALTER TABLE ruled ENABLE REPLICA RULE own";
+         CREATE RULE own AS ON INSERT TO ruled DO ALSO SELECT spy('rule'); ALTER TABLE ruled ENABLE REPLICA RULE own; \
+         CREATE TEMP TABLE base (); CREATE TEMP TABLE shape () INHERITS (base); ALTER TABLE ruled ADD local pg_temp.shape[]";
     owner.sql(hooks).await?;
-    // No applier may inspect the tables before this transaction has ended.
-    node.run("replica resume r1").await?;
-    pair.until("retrying", "PGC-A01").await?;
-    owner.sql("COMMIT").await?;
     let rows = "INSERT INTO t VALUES (1); INSERT INTO ruled VALUES (1)";
     source.sql(rows).await?;
-    pair.until_equal().await?;
+    // No applier may inspect the tables before this transaction has ended.
+    node.run("replica resume r1").await?;
+    pair.until("retrying", "DDL is being run").await?;
+    node.run("replica verify r1 --wait 1s # 3: PGC-V02 … retrying after PGC-A01")
+        .await?;
+    owner.sql("COMMIT").await?;
+    pair.until_applied().await?;
     let expected = ["rule", "trigger"].map(|it| format!("{it} runs as app"));
     assert_eq!(runs(replica, 0), expected.into());
+    for table in ["shape", "base"] {
+        let statement = format!("ALTER TABLE {table} ADD v amount");
+        let error = format!("{:#}", owner.sql(&statement).await.unwrap_err());
+        assert!(error.contains("may not run DDL"), "{error}");
+    }
     Ok(())
 }
 

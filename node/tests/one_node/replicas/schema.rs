@@ -220,7 +220,8 @@ async fn names_that_the_archive_prints_ambiguously_are_copied() -> Result<()> {
     pair.harness.node.run("replica rm r1 --yes").await?;
     pair.replica.sql("DROP TABLE p").await?;
     pair.follow("--whole-schema").await?;
-    let triggers = "SELECT string_agg(evtname, ' ') FROM pg_event_trigger WHERE evtname !~ '_guard$'";
+    let triggers =
+        "SELECT string_agg(evtname, ' ') FROM pg_event_trigger WHERE evtname !~ '_guard$'";
     assert_eq!(pair.replica.value(triggers).await?, "pgcapture_audit");
     Ok(())
 }

@@ -25,6 +25,9 @@ const FAILURES_MAX: u32 = 12;
 /// Maximum pause after a failure.
 const RETRY_PAUSE_MAX: Duration = Duration::from_mins(1);
 
+/// A slice that fails may have paused the replica all the time. The next pause is at least this many times as long.
+const FAILURE_PAUSE_FACTOR: u32 = 6;
+
 /// Minimum pause before a difference is confirmed. The node needs some seconds to notice a truncated partition, for example,
 /// and then corrects the replica itself.
 const CONFIRMATION_PAUSE_MIN: Duration = Duration::from_secs(15);
@@ -60,6 +63,8 @@ enum TableProgress {
 pub struct Round {
     tables: BTreeMap<TableName, TableProgress>,
     failure_count: u32,
+    /// How long the latest slice took, if it has failed as a whole.
+    failed_after: Duration,
     /// Whether the latest slice has failed, at least for one table.
     is_retrying: bool,
     /// The tables that have differed at least once.
@@ -105,7 +110,7 @@ impl Round {
             it.result != VerifyResult::Different || !self.suspects.insert(it.name.clone())
         });
         self.is_confirming = self.suspects.len() > suspect_count;
-        (self.failure_count, self.is_retrying) = (0, false);
+        (self.failure_count, self.failed_after, self.is_retrying) = (0, Duration::ZERO, false);
         for report in &slice.reports {
             let progress = match report.result {
                 VerifyResult::Equal | VerifyResult::Repaired => TableProgress::Equal,
@@ -150,7 +155,8 @@ impl Round {
     }
 
     /// Records a slice that has failed as a whole. Returns the text of a warning once too many have failed in a row.
-    pub fn record_failure(&mut self, cause: &str) -> Option<String> {
+    pub fn record_failure(&mut self, cause: &str, took: Duration) -> Option<String> {
+        self.failed_after = took;
         self.failure_count = self.failure_count.saturating_add(1);
         self.is_retrying = true;
         (self.failure_count >= FAILURES_MAX).then(|| excerpt(cause).into_owned())
@@ -165,6 +171,7 @@ impl Round {
     /// Returns the pause before the next slice.
     #[must_use]
     pub fn pause(&self, interval: Duration) -> Duration {
+        let interval = interval.max(self.failed_after.saturating_mul(FAILURE_PAUSE_FACTOR));
         match (self.is_confirming, self.is_retrying) {
             (true, _) => interval.clamp(CONFIRMATION_PAUSE_MIN, RETRY_PAUSE_MAX),
             (false, true) => interval.min(RETRY_PAUSE_MAX),
@@ -251,10 +258,22 @@ mod tests {
         for _ in 0..2 {
             round.record(&mut slice(&["a"], &[]));
             for _ in 1..FAILURES_MAX {
-                assert_eq!(round.record_failure("no slot"), None);
+                assert_eq!(round.record_failure("no slot", Duration::ZERO), None);
             }
         }
-        assert_eq!(round.record_failure("no slot").unwrap(), "no slot");
+        assert_eq!(
+            round.record_failure("no slot", Duration::ZERO).unwrap(),
+            "no slot"
+        );
+    }
+
+    #[test]
+    fn a_slow_failure_lengthens_a_short_pause() {
+        let (mut round, second) = (Round::default(), Duration::from_secs(1));
+        for (took, pause) in [(0, 1), (2, 12), (300, 60)] {
+            round.record_failure("timed out", second * took);
+            assert_eq!(round.pause(second), second * pause);
+        }
     }
 
     #[test]
