@@ -41,6 +41,7 @@ mod parameter;
 mod private_function;
 pub mod publication_switch;
 pub(crate) mod read_guard;
+mod read_only;
 mod replication;
 mod row;
 mod row_columns;

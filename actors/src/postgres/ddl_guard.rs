@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     Connection, PgError, apply::position::LOCK_KEY, event_triggers::without_triggers_sql,
-    private_function::make_private_sql, upgrade::FENCED,
+    private_function::make_private_sql, read_only::FENCED,
 };
 
 const INSTALL: &str = include_str!("ddl_guard.sql");

@@ -16,7 +16,6 @@ mod publication;
 mod trial;
 mod views;
 
-pub(super) use self::fence::FENCED;
 pub use self::{
     database::Database,
     extensions::ExtensionFindings,

@@ -12,7 +12,9 @@ use pgcapture_engine::codes::upgrade as codes;
 use tokio::time::{Instant, sleep};
 
 use super::database::{Database, POLL_INTERVAL, RELATIONS};
-use crate::postgres::{PgError, apply::readers::REPLICA_TABLES, former_source, quote_ident};
+use crate::postgres::{
+    PgError, apply::readers::REPLICA_TABLES, former_source, quote_ident, read_only::FENCED,
+};
 
 /// Grace period for write transactions to commit. A client that is terminated during its commit
 /// does not learn the outcome.
@@ -25,10 +27,6 @@ const LONG_TRANSACTION: Duration = Duration::from_secs(2);
 
 /// Only a superuser may terminate a superuser's session.
 const MAY_TERMINATE: &str = "(current_setting('is_superuser') = 'on' OR usesysid NOT IN (SELECT oid FROM pg_roles WHERE rolsuper))";
-
-/// Returns a row if the database is fenced.
-pub(in crate::postgres) const FENCED: &str = "SELECT FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase \
-     WHERE datname = current_database() AND setrole = 0 AND 'default_transaction_read_only=on' = ANY (setconfig)";
 
 /// Lists the writers that the fence would not stop. A superuser's setting counts only if our role is a superuser too,
 /// and so can reset it.

@@ -4,7 +4,7 @@ use pgcapture_engine::apply::upgrade::{Inventory, Topic};
 
 use super::{
     database::{Database, NAME, RELATIONS},
-    fence::{BYPASSES, FENCED},
+    fence::BYPASSES,
     privileges::missing_privileges,
 };
 use crate::postgres::{
@@ -12,6 +12,7 @@ use crate::postgres::{
     catalog::{STAND_IN_SUFFIX, oid_columns_sql, spare_members, with_partitions, with_spares},
     config::TargetSession,
     ddl::exposed_publication,
+    read_only::FENCED,
 };
 
 /// The parameter that names the publication in the inventory queries.
