@@ -71,9 +71,7 @@ pub async fn copy(
     if let Some(position) = target.position(&options.id).await? {
         return Ok(position);
     }
-    if options.scope.is_whole {
-        target.guard_ddl().await?;
-    }
+    target.guard_ddl(options.scope.is_whole).await?;
     let snapshot = Snapshot::take(&options.source).await?;
     let at = position(snapshot.at()).await?;
     let position = Position::before(at);

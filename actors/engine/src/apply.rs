@@ -76,5 +76,5 @@ pub mod recovery;
 pub use self::{
     conflict::OnConflict,
     plan::{SchemaMismatch, Statement},
-    sql::truncate,
+    sql::{lock_for_truncate, truncate},
 };

@@ -19,6 +19,7 @@ mod replica;
 
 mod follower;
 
+mod check_setting;
 mod origin_database;
 mod publication_baseline;
 mod readers;
@@ -73,6 +74,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     capture::{GAPS_MAX, GAPS_TOTAL_MAX, NewPublication, SourceChange},
+    check_setting::CheckSetting,
     cursor::{ACKED_RUNS_MAX, Cursor, CursorCommand, CursorTable, SubscriptionId},
     dump::{
         COOL_DOWN_MAX, COOL_DOWNS_MAX, DUMP_RANGES_MAX, DUMP_TABLES_MAX, DUMPS_OPEN_MAX,

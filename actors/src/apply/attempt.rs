@@ -157,8 +157,8 @@ impl Attempt<'_> {
         let Writer {
             options, session, ..
         } = &mut self.writer;
-        if options.is_full_copy() {
-            session.guard_ddl().await?;
+        if options.upstream.is_some() {
+            session.guard_ddl(options.is_full_copy()).await?;
         }
         let skips = session.skips(&options.id, self.last_read).await?;
         if options.on_conflict != OnConflict::Halt || !skips.is_empty() {

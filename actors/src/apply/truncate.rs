@@ -1,7 +1,7 @@
 //! Applies a `TRUNCATE` from the change log.
 
 use pgcapture_engine::{
-    apply::{SchemaMismatch, conflict::ConflictKind, truncate},
+    apply::{SchemaMismatch, conflict::ConflictKind, lock_for_truncate, truncate},
     checkpoint::Checkpoint,
     dump::TableName,
     log::batch::MalformedBatch,
@@ -48,20 +48,23 @@ pub(super) async fn apply_truncate(
     if tables.is_empty() {
         return Ok(());
     }
-    let names: Vec<_> = tables
-        .iter()
-        .map(|it| format!("{}.{}", it.schema, it.name))
-        .collect();
     let tables: Vec<_> = tables.iter().collect();
-    writer.session.run(SAVEPOINT);
     // The source truncated every table that references these tables, but lists only the published ones.
     // Use `CASCADE` only on a complete copy, where the referencing tables are known to come from the
     // source. On other replicas, the list already includes the empty referencing tables.
-    let cascade = if writer.options.is_full_copy() {
-        " CASCADE"
-    } else {
-        ""
-    };
+    let cascades = writer.options.is_full_copy();
+    if cascades {
+        writer.flush_and_wait().await?;
+        for name in writer.session.tables_with_truncate_triggers(&names).await? {
+            writer.session.mute(&name.schema, &name.table);
+        }
+    }
+    writer.session.run(SAVEPOINT);
+    let lock = lock_for_truncate(&tables);
+    writer
+        .session
+        .reject_untrusted_truncate_triggers(&lock, &names, cascades);
+    let cascade = if cascades { " CASCADE" } else { "" };
     writer
         .session
         .run(&(truncate(&tables, message.restart_identity) + cascade));
@@ -73,6 +76,8 @@ pub(super) async fn apply_truncate(
         Err(PipelineError::Rejected(error)) => {
             let what = redacted(&*into_data_error(error)?);
             writer.roll_back_to_savepoint();
+            let names = tables.iter().map(|it| format!("{}.{}", it.schema, it.name));
+            let names = Vec::from_iter(names);
             writer
                 .handle_conflict(
                     at,

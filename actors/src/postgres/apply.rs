@@ -34,6 +34,8 @@ mod stale;
 
 mod stand_ins;
 
+mod truncate_triggers;
+
 mod views;
 
 pub mod repair;

@@ -48,16 +48,43 @@ pub(super) struct GuardOptions {
     /// False if the session's role owns tables that other roles control on the source. If the session is a superuser's,
     /// [`prepare`] then transfers a guarded table to the `pgcapture_replay` role.
     pub(super) has_owners: bool,
-    /// The applier may replay an owner's DDL meanwhile, so another role's table is guarded even if it has no code yet.
-    pub(super) expects_ddl: bool,
+    pub(super) concurrent_ddl: ConcurrentDdl,
+}
+
+/// The owners that can add code to their tables after the inspection. Their tables are guarded even if they have no code yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ConcurrentDdl {
+    None,
+    /// Owners can log in and run DDL, unless they are stand-ins. This is ignored unless the session is a superuser's.
+    ByLogins,
+    /// The applier may replay the DDL of any owner.
+    Replayed,
+}
+
+impl ConcurrentDdl {
+    /// For a session that excludes the applier's DDL. On a whole schema, [`super::ddl_guard`] rejects all other DDL.
+    pub(super) const fn on_replica(is_whole: bool) -> Self {
+        if is_whole { Self::None } else { Self::ByLogins }
+    }
+
+    /// Returns the condition for such an owner `o`.
+    const fn owners_sql(self) -> &'static str {
+        match self {
+            Self::None => "false",
+            Self::ByLogins => {
+                "current_setting('is_superuser')::boolean AND NOT starts_with(o.rolname, 'pgcapture_')"
+            }
+            Self::Replayed => "true",
+        }
+    }
 }
 
 impl GuardOptions {
-    /// For a session beside which no DDL is replayed.
+    /// For a session beside which no DDL runs.
     pub(super) const fn exclusive(has_owners: bool) -> Self {
         Self {
             has_owners,
-            expects_ddl: false,
+            concurrent_ddl: ConcurrentDdl::None,
         }
     }
 }
@@ -142,7 +169,7 @@ pub(super) async fn inspect(
     let sql = INSPECT
         .replace("$unsafe", UNSAFE)
         .replace("$has_owners", &options.has_owners.to_string())
-        .replace("$expects_ddl", &options.expects_ddl.to_string())
+        .replace("$may_run_ddl", options.concurrent_ddl.owners_sql())
         .replace("$stand_in", &quote_literal(REPLAY_ROLE))
         .replace("$superuser_comment", &quote_literal(SUPERUSER_COMMENT))
         .replace("$tables", &names);

@@ -81,6 +81,12 @@ pub(super) fn copy(table: &Table, columns: &[&str]) -> String {
     format!("COPY {} ({names}) FROM STDIN (FORMAT binary)", name(table))
 }
 
+/// Returns a statement that takes the locks of [`truncate`].
+#[must_use]
+pub fn lock_for_truncate(tables: &[&Table]) -> String {
+    format!("LOCK TABLE {}", list(tables, ", ", |it| rows_of(it)))
+}
+
 /// Returns a `TRUNCATE` statement for `tables`.
 #[must_use]
 pub fn truncate(tables: &[&Table], restarts_identity: bool) -> String {

@@ -2,7 +2,7 @@
 //!
 //! All are options of the replica, so a warning and the check's schedule outlast restarts and failovers.
 
-use super::{rejection::Rejection, replica_options::change_of, spec::SpecChange, state::State};
+use super::{spec::SpecChange, state::State};
 use crate::{
     apply::verify::{
         DifferingTables, Verification, VerifyResult,
@@ -13,13 +13,14 @@ use crate::{
 };
 
 /// Option that holds the interval between rounds, or `off`. It is unset for the default.
-const SETTING: &str = "row-check";
+pub(super) const SETTING: &str = "row-check";
 /// Option that holds the text of [`DifferingTables`].
 const DIFFERENCES: &str = "row-differences";
 /// Option that holds why the check could not compare all tables.
 const FAILURE: &str = "row-check-failure";
 /// Option that holds the end of the latest round, in microseconds since 1970.
 const CHECKED_AT: &str = "rows-checked-at";
+pub(super) const RESULTS: &[&str] = &[DIFFERENCES, FAILURE, CHECKED_AT];
 
 impl State {
     #[must_use]
@@ -43,24 +44,6 @@ impl State {
     pub fn rows_checked_at(&self, replica: &str) -> Option<PgTime> {
         let micros = self.replica_option(replica, CHECKED_AT)?.parse().ok()?;
         Some(PgTime::from_unix_micros(micros))
-    }
-
-    /// Returns the spec change that stores the setting. Turning the check off removes all results.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the replica does not exist.
-    pub fn set_row_check(
-        &self,
-        replica: &str,
-        setting: Option<&str>,
-        is_off: bool,
-    ) -> Result<SpecChange, Rejection> {
-        let mut options = vec![(SETTING, setting)];
-        if is_off {
-            options.extend([DIFFERENCES, FAILURE, CHECKED_AT].map(|it| (it, None)));
-        }
-        Ok(change_of(self.follower(replica)?, &options))
     }
 
     /// Returns the spec change that stores the result of a verification. `has_all_tables` is whether it covered all tables.
@@ -180,7 +163,12 @@ mod tests {
     fn only_turning_the_check_off_removes_its_results() {
         let mut state = state_after_round();
         for (setting, is_off) in [(Some("1h"), false), (None, false), (Some("off"), true)] {
-            let change = state.set_row_check("r1", setting, is_off);
+            let text = setting.map(str::to_owned);
+            let change = state.set_checks(
+                "r1",
+                None,
+                Some(&crate::cluster::CheckSetting { text, is_off }),
+            );
             state.change_spec(change.unwrap()).unwrap();
             assert_eq!(state.row_check("r1"), setting);
             assert_eq!(state.differing_tables("r1").is_empty(), is_off);

@@ -2,15 +2,16 @@
 //!
 //! Both are options of the replica, so a warning outlasts restarts and failovers.
 
-use super::{rejection::Rejection, replica_options::change_of, spec::SpecChange, state::State};
+use super::{spec::SpecChange, state::State};
 use crate::apply::drift::Drift;
 
 /// Option that holds the interval between comparisons, or `off`. It is unset for the default.
-const SETTING: &str = "schema-check";
+pub(super) const SETTING: &str = "schema-check";
 /// Option that describes the confirmed differences.
 const DIFFERENCES: &str = "schema-differences";
 /// Option that holds why the latest comparisons have failed.
 const FAILURE: &str = "schema-check-failure";
+pub(super) const RESULTS: &[&str] = &[DIFFERENCES, FAILURE];
 
 impl State {
     #[must_use]
@@ -26,24 +27,6 @@ impl State {
     #[must_use]
     pub fn schema_check_failure(&self, replica: &str) -> Option<&str> {
         self.replica_option(replica, FAILURE)
-    }
-
-    /// Returns the spec change that stores the setting. If the comparisons are turned off, their result is removed.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the replica does not exist.
-    pub fn set_schema_check(
-        &self,
-        replica: &str,
-        setting: Option<&str>,
-        is_off: bool,
-    ) -> Result<SpecChange, Rejection> {
-        let options: &[_] = match is_off {
-            true => &[(SETTING, setting), (DIFFERENCES, None), (FAILURE, None)],
-            false => &[(SETTING, setting)],
-        };
-        Ok(change_of(self.follower(replica)?, options))
     }
 
     /// Returns the spec change that stores a conclusion, unless that would change nothing.
@@ -92,7 +75,12 @@ mod tests {
 
         record(&mut state, &confirmed);
         for (setting, is_off) in [("1h", false), ("off", true)] {
-            let change = state.set_schema_check("r1", Some(setting), is_off);
+            let text = Some(setting.to_owned());
+            let change = state.set_checks(
+                "r1",
+                Some(&crate::cluster::CheckSetting { text, is_off }),
+                None,
+            );
             state.change_spec(change.unwrap()).unwrap();
             assert_eq!(state.schema_check("r1"), Some(setting));
             assert_eq!(state.schema_differences("r1").is_none(), is_off);

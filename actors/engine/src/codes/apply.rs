@@ -247,9 +247,9 @@ pub const ROWS_DIFFER: ErrorCode = ErrorCode {
 pub const ROWS_UNCHECKED: ErrorCode = ErrorCode {
     code: "PGC-A24",
     title: "the rows of a logical replica cannot be checked",
-    text: "The periodic row check has failed 5 times for a table, or 12 times in a row as a whole, so a difference could go \
-           unnoticed. Typical causes are long write transactions, no free replication slot, and a large table that is \
-           often locked. The replica continues to apply changes.",
+    text: "The periodic row check has failed 5 times for a table, or 12 times in a row as a whole, or it has waited 15 \
+           minutes for the replica to catch up. A difference could go unnoticed. Typical causes are long write \
+           transactions, no free replication slot, and a large table that is often locked. The replica continues to apply changes.",
     next: "fix the cause that the message names, or run `pgcapture replica verify NAME` at a quiet time; to do without the \
            check, run `pgcapture replica set NAME --row-check off`",
 };

@@ -284,8 +284,9 @@ pub const ENUM_HASH: ErrorCode = ErrorCode {
 pub const OTHER_WRITERS: ErrorCode = ErrorCode {
     code: "PGC-I27",
     title: "other roles could read or replace the replicated tables",
-    text: "The initial copy uses the schemas and stand-in roles that already exist on the replica. A schema's owner may drop \
-           and recreate any table in it. Whoever can act as a stand-in owns that stand-in's tables.",
+    text: "The initial copy uses the schemas and stand-in roles that already exist on the replica. Unless the replica's \
+           role is a superuser, a schema's owner can drop and recreate any table in it. A role that can act as a stand-in \
+           owns that stand-in's tables.",
     next: "if these roles must not have such access, change the schema's owner, revoke the role's membership in the \
            stand-in, or make the stand-in NOLOGIN",
 };
@@ -293,7 +294,7 @@ pub const OTHER_WRITERS: ErrorCode = ErrorCode {
 pub const OPEN_TRANSACTION: ErrorCode = ErrorCode {
     code: "PGC-I28",
     title: "another role has an open transaction in the replica's database",
-    text: "During a copy of the whole schema, only superusers may run DDL in the replica's database. A transaction that \
-           began earlier could still change objects, and so make its own code run as a superuser. The copy is retried.",
+    text: "During a copy, event triggers keep other roles from changing the copied objects. A transaction that \
+           began earlier could still change them, and so make its own code run as a superuser. The copy is retried.",
     next: "end the transaction that the message names",
 };

@@ -34,9 +34,9 @@ use super::{
 use crate::postgres::{
     Config, Connection, PgError, Replication, ServerError,
     connection::wire::{parse, server_error},
-    ddl_guard,
+    ddl_guard::{self, GuardedDdl},
     event_triggers::create_missing_sql,
-    guard::{self, PreparedGuard},
+    guard::{self, ConcurrentDdl, PreparedGuard},
     quote_literal,
 };
 
@@ -92,6 +92,7 @@ pub struct Session {
     /// Whether objects have the same owners as on the source. If not, a superuser session transfers
     /// guarded tables to the `pgcapture_replay` role.
     pub(crate) has_owners: bool,
+    concurrent_ddl: ConcurrentDdl,
 }
 
 /// Why the pipelined statements did not complete.
@@ -138,6 +139,7 @@ impl Session {
             settings_sql: found.get("settings_sql")?,
             muting: Muting::default(),
             has_owners: true,
+            concurrent_ddl: ConcurrentDdl::ByLogins,
         };
         match session.set_up().await {
             Err(error) if error.is_insufficient_privilege() => {
@@ -164,8 +166,11 @@ impl Session {
     }
 
     /// Keeps untrusted roles from changing the tables after this session has inspected them.
-    pub(crate) async fn guard_ddl(&mut self) -> Result<(), PgError> {
-        ddl_guard::install_for_applier(&mut self.connection).await
+    pub(crate) async fn guard_ddl(&mut self, is_whole: bool) -> Result<(), PgError> {
+        let ddl = GuardedDdl::of_replica(is_whole);
+        ddl_guard::install_for_applier(&mut self.connection, ddl).await?;
+        self.concurrent_ddl = ConcurrentDdl::on_replica(is_whole);
+        Ok(())
     }
 
     /// Returns statements that restore default query planning until the next [`Self::set_up`].
@@ -439,7 +444,10 @@ impl Session {
         is_omitted: impl Fn(&str) -> bool,
     ) -> Result<PreparedGuard, PgError> {
         let (connection, muting) = (&mut self.connection, &self.muting);
-        let options = guard::GuardOptions::exclusive(self.has_owners);
+        let options = guard::GuardOptions {
+            has_owners: self.has_owners,
+            concurrent_ddl: self.concurrent_ddl,
+        };
         guard::prepare(connection, muting, name, is_omitted, options).await
     }
 

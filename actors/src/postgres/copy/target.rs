@@ -23,7 +23,7 @@ use crate::postgres::{
         position::{self, Position, PositionError},
         readers::grant_to_owner_sql,
     },
-    ddl_guard,
+    ddl_guard::{self, GuardedDdl},
     guard::{
         self,
         replay_role::{close_definers_sql, transfer_ownership_sql},
@@ -133,10 +133,10 @@ impl Target {
         position.map_err(CopyError::on_target("read the applied position"))
     }
 
-    /// Keeps untrusted roles from changing the database while this session holds the lock. The owners of a whole
-    /// schema are roles of the replica's server, which may be able to log in.
-    pub async fn guard_ddl(&mut self) -> Result<(), CopyError> {
-        let installed = ddl_guard::install_for_copy(&mut self.connection).await;
+    /// Keeps untrusted roles from changing the copied objects while this session holds the lock.
+    pub async fn guard_ddl(&mut self, is_whole: bool) -> Result<(), CopyError> {
+        let ddl = GuardedDdl::of_replica(is_whole);
+        let installed = ddl_guard::install_for_copy(&mut self.connection, ddl).await;
         installed.map_err(CopyError::on_target("block the DDL of other roles"))
     }
 

@@ -26,7 +26,7 @@ found (relid, default_of, authors, is_dynamic) AS MATERIALIZED (
     UNION ALL
     -- The owner of a table or of one of its partitions can add an index whose code runs when a query is planned.
     SELECT subject, NULL, ARRAY[o.oid], FALSE FROM parts INNER JOIN pg_roles AS o ON o.oid = parts.relowner
-    WHERE $expects_ddl AND NOT o.rolsuper AND o.rolname <> current_user AND (
+    WHERE $may_run_ddl AND NOT o.rolsuper AND o.rolname <> current_user AND (
         current_setting('is_superuser')::boolean
         OR pg_has_role(o.oid, 'USAGE') AND has_database_privilege(o.oid, current_database(), 'TEMP')
     )

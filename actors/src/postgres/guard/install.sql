@@ -163,12 +163,10 @@ BEGIN
     ELSIF to_regtype(shadow) IS NOT NULL THEN
         RETURN to_regtype(shadow);
     ELSIF t.typtype = 'c' THEN
+        -- A type without domains is copied too, because its owner could add an attribute with one.
         SELECT string_agg(format('%I %s', attname, format_type(pg_temp.pgcapture_shadow(atttypid), -1)), ', ' ORDER BY attnum)
-        INTO members FROM pg_attribute WHERE attrelid = t.typrelid AND attnum > 0 AND NOT attisdropped
-        HAVING bool_or(pg_temp.pgcapture_shadow(atttypid) <> atttypid);
-        IF members IS NOT NULL THEN
-            EXECUTE format('CREATE TYPE %s AS (%s)', shadow, members);
-        END IF;
+        INTO members FROM pg_attribute WHERE attrelid = t.typrelid AND attnum > 0 AND NOT attisdropped;
+        EXECUTE format('CREATE TYPE %s AS (%s)', shadow, members);
     ELSIF t.typtype = 'm' THEN
         part := pg_temp.pgcapture_shadow((SELECT rngtypid FROM pg_range WHERE rngmultitypid = type_id));
         RETURN (SELECT rngmultitypid FROM pg_range WHERE rngtypid = part);

@@ -31,7 +31,7 @@ use crate::postgres::{
     catalog,
     copy::CopyError,
     former_source::replica_origin,
-    guard::{self, COPY_TO_STAGE, GuardOptions, staging_sql},
+    guard::{self, COPY_TO_STAGE, ConcurrentDdl, GuardOptions, staging_sql},
     read_guard::OwnerReader,
     schema::{self, Scope},
 };
@@ -98,7 +98,7 @@ impl Pair {
             muting: Muting::default(),
             guard_options: GuardOptions {
                 has_owners: true,
-                expects_ddl: true,
+                concurrent_ddl: ConcurrentDdl::Replayed,
             },
             owner_reader: None,
         };
@@ -405,7 +405,10 @@ impl Pair {
         self.replica.query(doing, lock, &[&id]).await?;
         let muting = read_hooks(&mut self.replica.connection).await;
         self.muting = muting.map_err(self.replica.failed(doing))?;
-        self.guard_options = GuardOptions::exclusive(has_owners);
+        self.guard_options = GuardOptions {
+            has_owners,
+            concurrent_ddl: ConcurrentDdl::on_replica(has_owners),
+        };
         Ok(())
     }
 

@@ -57,14 +57,14 @@ pub struct AddArgs {
     #[arg(long, conflicts_with_all = DUMP_SOURCE_OPTIONS)]
     follow: bool,
     /// Tables or table patterns to replicate, such as 'public.*' (default: all captured tables).
-    #[arg(long, value_name = "TABLE", value_delimiter = ',', requires = "follow")]
+    #[arg(long, value_name = "TABLE", value_delimiter = ',', requires = "follow", conflicts_with_all = DUMP_SOURCE_OPTIONS)]
     tables: Vec<String>,
     /// Copy the whole schema, including views, functions, triggers, policies, owners and grants;
     /// its roles must already exist on the replica.
-    #[arg(long, requires = "follow", conflicts_with = "tables")]
+    #[arg(long, requires = "follow", conflicts_with = "tables", conflicts_with_all = DUMP_SOURCE_OPTIONS)]
     whole_schema: bool,
     /// Action to take when a change conflicts with a row of the replica (default: halt).
-    #[arg(long, value_enum, requires = "follow")]
+    #[arg(long, value_enum, requires = "follow", conflicts_with_all = DUMP_SOURCE_OPTIONS)]
     on_conflict: Option<OnConflict>,
     /// How often to compare the replica's schema with the source's, from 1s to 30d, or `off` (default: 5m).
     #[arg(long, value_name = "INTERVAL", requires = "follow", conflicts_with_all = DUMP_SOURCE_OPTIONS)]

@@ -15,8 +15,8 @@ use pgcapture_config::{
 };
 use pgcapture_engine::{
     cluster::{
-        Command, Follower, FollowerAction, OperatorMessage, PROTOCOL_JOB_SPECS,
-        PROTOCOL_LOGICAL_REPLICAS, Rejection, ReplicaRejection, Source, SpecChange, State,
+        CheckSetting, Command, Follower, FollowerAction, OperatorMessage, PROTOCOL_JOB_SPECS,
+        PROTOCOL_LOGICAL_REPLICAS, Rejection, ReplicaRejection, Source,
     },
     codes,
     decode::plugin::Plugin,
@@ -55,7 +55,12 @@ impl CheckSettings {
     }
 }
 
-type SetCheck = fn(&State, &str, Option<&str>, bool) -> Result<SpecChange, Rejection>;
+fn stored(interval: Option<CheckInterval>) -> CheckSetting {
+    CheckSetting {
+        text: interval.map(|it| it.to_string()),
+        is_off: interval == Some(CheckInterval::Off),
+    }
+}
 
 impl Followers {
     #[must_use]
@@ -201,22 +206,9 @@ impl Followers {
         }
         self.sources.wait_for_protocol(PROTOCOL_JOB_SPECS).await;
         let state = self.state();
-        let changes = [
-            (checks.schema, State::set_schema_check as SetCheck),
-            (checks.rows, State::set_row_check),
-        ];
-        let mut merged: Option<SpecChange> = None;
-        for (setting, set) in changes {
-            let Some(setting) = setting else { continue };
-            let text = setting.map(|it| it.to_string());
-            let is_off = setting == Some(CheckInterval::Off);
-            let mut change = set(&state, name, text.as_deref(), is_off)?;
-            change
-                .options
-                .extend(merged.into_iter().flat_map(|it| it.options));
-            merged = Some(change);
-        }
-        self.sources.change_spec(merged).await
+        let (schema, rows) = (checks.schema.map(stored), checks.rows.map(stored));
+        let change = state.set_checks(name, schema.as_ref(), rows.as_ref())?;
+        self.sources.change_spec(Some(change)).await
     }
 
     /// Waits until the applier's session in the replica's database has ended.

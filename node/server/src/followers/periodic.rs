@@ -85,13 +85,12 @@ impl CheckedReplica {
         Arc::clone(&self.upstream.consensus.state().borrow())
     }
 
-    /// Returns whether the replica applies the changes of a running source, and lags by `lag_max` at most.
-    pub(super) fn is_keeping_up(&self, lag_max: Duration) -> bool {
+    /// Returns the replica's lag, if it applies the changes of a running source.
+    pub(super) fn lag_while_following(&self) -> Option<Duration> {
         let FollowerStatus { state, lag, .. } = *self.status.borrow();
         let sources = &self.upstream.sources;
         let source = sources.get(&self.follower.source);
-        state == FollowerState::Following
-            && lag <= lag_max
-            && source.is_ok_and(|source| sources.is_read(&source))
+        let is_read = source.is_ok_and(|source| sources.is_read(&source));
+        (state == FollowerState::Following && is_read).then_some(lag)
     }
 }

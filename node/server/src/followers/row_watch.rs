@@ -14,7 +14,7 @@ use pgcapture_actors::{
 use pgcapture_engine::{
     apply::verify::{
         VerifyResult,
-        row_check::{Round, Slice, pause_before_round},
+        row_check::{LAG_MAX, Round, Slice, pause_before_round},
     },
     cluster::SpecChange,
     codes::{
@@ -34,11 +34,18 @@ use super::{
     status::FollowerState,
 };
 
-/// A replica that lags by more than this would not reach the source's snapshot in time.
-const LAG_MAX: Duration = Duration::from_secs(5);
-
 /// Pause while the replica is not ready for a comparison, or a verification is running.
 const READY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The outcome of an attempt to run a slice.
+enum Attempt {
+    RoundEnded,
+    RoundContinues,
+    /// The replica applies changes, but lags too much.
+    Lagging,
+    /// The replica or its source is not running, or a verification is.
+    NotReady,
+}
 
 pub(super) struct RowWatch {
     pub(super) replica: CheckedReplica,
@@ -69,27 +76,35 @@ impl RowWatch {
         let mut round = Round::default();
         loop {
             let pause = match self.try_slice(&mut round).await {
-                Some(true) => return,
-                Some(false) => round.pause(interval),
-                None => READY_POLL_INTERVAL,
+                Attempt::RoundEnded => return,
+                Attempt::RoundContinues => round.pause(interval),
+                Attempt::Lagging => {
+                    if let Some(cause) = round.record_lag(READY_POLL_INTERVAL) {
+                        self.report_unchecked(&cause).await;
+                    }
+                    READY_POLL_INTERVAL
+                }
+                Attempt::NotReady => READY_POLL_INTERVAL,
             };
             sleep(pause).await;
         }
     }
 
-    /// Returns whether the round has ended, or `None` if no slice could run.
-    async fn try_slice(&self, round: &mut Round) -> Option<bool> {
+    async fn try_slice(&self, round: &mut Round) -> Attempt {
         let _permit = self.replica.permits.rows.acquire().await;
-        if !self.replica.is_keeping_up(LAG_MAX) {
-            return None;
+        match self.replica.lag_while_following() {
+            None => Attempt::NotReady,
+            Some(lag) if lag > LAG_MAX => Attempt::Lagging,
+            Some(_) => self
+                .gate
+                .run_in_background(|gate| Box::pin(self.run_slice(gate, round)))
+                .await
+                .unwrap_or(Attempt::NotReady),
         }
-        self.gate
-            .run_in_background(|gate| Box::pin(self.run_slice(gate, round)))
-            .await
     }
 
     /// Keeps the gate until the result is stored, so that it cannot overwrite the result of a later repair.
-    async fn run_slice(&self, gate: GateGuard, round: &mut Round) -> bool {
+    async fn run_slice(&self, gate: GateGuard, round: &mut Round) -> Attempt {
         let CheckedReplica {
             follower, upstream, ..
         } = &self.replica;
@@ -97,9 +112,9 @@ impl RowWatch {
         let source = match upstream.config() {
             Ok(source) => source,
             Err(error) => {
-                return self
-                    .record_failure(round, &with_causes(&error), started)
+                self.record_failure(round, &with_causes(&error), started)
                     .await;
+                return Attempt::RoundContinues;
             }
         };
         let snapshots = Snapshots {
@@ -118,20 +133,20 @@ impl RowWatch {
             Ok(slice) => self.record(round, slice).await,
             Err(error) => {
                 self.record_failure(round, &with_causes(&error), started)
-                    .await
+                    .await;
+                Attempt::RoundContinues
             }
         }
     }
 
-    /// Returns whether the round has ended.
-    async fn record(&self, round: &mut Round, mut slice: Slice) -> bool {
+    async fn record(&self, round: &mut Round, mut slice: Slice) -> Attempt {
         let (state, replica) = (self.replica.state(), self.name());
         let end = round.record(&mut slice);
         let change = state.record_slice(replica, &slice, end.as_ref(), clock::now());
         if !self.store(change).await {
             // The differences of this slice would otherwise stay unreported until the next round.
             round.repeat(&slice);
-            return false;
+            return Attempt::RoundContinues;
         }
         let stored = self.replica.state();
         let differing = stored.differing_tables(replica);
@@ -146,28 +161,32 @@ impl RowWatch {
         if let Some(cause) = failure.filter(|_| failure != state.row_check_failure(replica)) {
             self.warn(&ROWS_UNCHECKED, cause);
         }
-        end.is_some()
+        end.map_or(Attempt::RoundContinues, |_| Attempt::RoundEnded)
     }
 
-    /// Returns `false`, because the round continues.
-    async fn record_failure(&self, round: &mut Round, cause: &str, started: Instant) -> bool {
-        let (state, replica) = (self.replica.state(), self.name());
+    async fn record_failure(&self, round: &mut Round, cause: &str, started: Instant) {
         if !round.is_failing() {
             tracing::info!(
-                replica,
+                replica = self.name(),
                 cause,
                 "the row check of a replica has failed, and will be repeated"
             );
         }
-        if let Some(cause) = round.record_failure(cause, started.elapsed())
-            && state.row_check_failure(replica).is_none()
+        if let Some(cause) = round.record_failure(cause, started.elapsed()) {
+            self.report_unchecked(&cause).await;
+        }
+    }
+
+    /// Starts the warning that the rows cannot be checked, unless the replica already has it.
+    async fn report_unchecked(&self, cause: &str) {
+        let (state, replica) = (self.replica.state(), self.name());
+        if state.row_check_failure(replica).is_none()
             && self
-                .store(state.record_row_check_failure(replica, &cause))
+                .store(state.record_row_check_failure(replica, cause))
                 .await
         {
-            self.warn(&ROWS_UNCHECKED, &cause);
+            self.warn(&ROWS_UNCHECKED, cause);
         }
-        false
     }
 
     /// Returns whether the change was committed.

@@ -73,7 +73,11 @@ impl SchemaWatch {
         loop {
             sleep(progress.tracker.pause(interval, self.has_warning())).await;
             let _permit = self.replica.permits.schema.acquire().await;
-            if !self.replica.is_keeping_up(LAG_MAX) {
+            if self
+                .replica
+                .lag_while_following()
+                .is_none_or(|lag| lag > LAG_MAX)
+            {
                 continue;
             }
             let compared = timeout(COMPARISON_TIMEOUT, Box::pin(self.compare(&mut progress)));

@@ -1,4 +1,4 @@
-//! The owner of a replicated table gains no privilege by logging in to the replica.
+//! The owner of a replicated table or of its schema gains no privilege by logging in to the replica.
 
 use pgcapture_harness::{Result, Server, Session};
 
@@ -32,7 +32,7 @@ async fn as_app(server: &Server, statement: &str) -> Result<Option<String>> {
 
 async fn assert_rejected(server: &Server, statement: &str) -> Result<()> {
     let error = as_app(server, statement).await?.unwrap_or_default();
-    assert!(error.contains("may not run DDL"), "{statement}: {error}");
+    assert!(error.contains("role app may not"), "{statement}: {error}");
     Ok(())
 }
 
@@ -161,5 +161,137 @@ async fn the_guard_of_an_upgrade_is_always_on_the_database_that_is_not_the_sourc
     for server in [old, new] {
         assert_eq!(server.value(GUARD_OBJECTS).await?, "0");
     }
+    Ok(())
+}
+
+/// Gives `app` the replica's database and the schema `public`, which PostgreSQL 14 does not transfer with it.
+const APP_OWNS_DATABASE: &str =
+    "ALTER DATABASE postgres OWNER TO app; ALTER SCHEMA public OWNER TO app";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_owner_of_a_schema_can_change_only_its_own_objects_on_each_major() -> Result<()> {
+    let pair = pair().await?;
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    replica.sql(APP_OWNS_DATABASE).await?;
+    pair.follow("").await?;
+    replica.sql("ALTER ROLE app LOGIN").await?;
+    let url = replica.url("postgres").replace("postgres@", "app@");
+    let early = Session::connect(&url).await?;
+    early
+        .sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        .await?;
+    source.sql("CREATE TABLE late (id int PRIMARY KEY)").await?;
+    pair.until_applied().await?;
+    let error = format!("{:#}", early.sql("DROP TABLE late").await.unwrap_err());
+    assert!(error.contains("may not drop table public.late"), "{error}");
+
+    for statement in [
+        "DROP TABLE t",
+        "DO $$ BEGIN CREATE TABLE own (); DROP TABLE own, t; END $$",
+        "DROP DOMAIN amount CASCADE",
+        "DROP SCHEMA public CASCADE",
+        "ALTER SCHEMA public RENAME TO old",
+    ] {
+        assert_rejected(replica, statement).await?;
+    }
+    for statement in [
+        "CREATE TABLE own (id serial PRIMARY KEY, a text, b int); CREATE INDEX b ON own (b); CREATE VIEW v AS TABLE own",
+        "DROP INDEX CONCURRENTLY b",
+        "DROP VIEW v; ALTER TABLE own ALTER id TYPE bigint, DROP a, DROP CONSTRAINT own_pkey; DROP TABLE own",
+        "DO $$ BEGIN CREATE TYPE own AS ENUM (); COMMIT; CREATE TABLE made (v own); DROP TYPE own CASCADE; DROP TABLE made; END $$",
+        "BEGIN ISOLATION LEVEL SERIALIZABLE; CREATE SCHEMA own CREATE TABLE own (id int PRIMARY KEY); \
+         CREATE FUNCTION own.f() RETURNS int RETURN 1; DROP SCHEMA own CASCADE; COMMIT",
+        "CREATE TEMP TABLE own (); DROP TABLE own",
+    ] {
+        assert_eq!(as_app(replica, statement).await?, None, "{statement}");
+    }
+    assert_eq!(replica.value(GUARD_OBJECTS).await?, "3");
+    node.run("replica rm r1 --yes").await?;
+    assert_eq!(replica.value(GUARD_OBJECTS).await?, "0");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_a_login_owns_on_a_partial_replica_is_always_written_as_that_login()
+-> Result<()> {
+    let types = "CREATE TYPE pair AS (n int); CREATE TABLE t (id int PRIMARY KEY, v pair)";
+    let schema = format!("CREATE TABLE done (id int PRIMARY KEY); {types}");
+    let pair = Pair::of(&schema, "").await?;
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    replica.sql(SPY).await?;
+    replica.sql(APP_OWNS_DATABASE).await?;
+    pair.follow("").await?;
+    node.run("replica pause r1").await?;
+    let replace = format!("DROP TABLE t; DROP TYPE pair; {types}");
+    assert_eq!(as_app(replica, &replace).await?, None);
+    node.run("replica resume r1").await?;
+    source.sql("INSERT INTO t VALUES (1, ROW(1))").await?;
+    pair.until_applied().await?;
+
+    let code = "ALTER TABLE t ADD CHECK (spy('check') > 0) NOT VALID; CREATE DOMAIN d AS int CHECK (spy('domain') > 0); \
+         ALTER TYPE pair DROP ATTRIBUTE n; ALTER TYPE pair ADD ATTRIBUTE n d";
+    assert_eq!(as_app(replica, code).await?, None);
+    source.sql("INSERT INTO t VALUES (2, ROW(2))").await?;
+    pair.until_applied().await?;
+    let expected = ["check", "domain"].map(|it| format!("{it} runs as app"));
+    assert_eq!(runs(replica, 0), expected.into());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partial_copy_waits_only_for_the_earlier_transactions_of_schema_owners() -> Result<()> {
+    let pair = pair().await?;
+    let (replica, node) = (&pair.replica, &pair.harness.node);
+    replica.sql(APP_OWNS_DATABASE).await?;
+    let logins = "ALTER ROLE app LOGIN; CREATE ROLE reader LOGIN";
+    replica.sql(logins).await?;
+    let begin = async |role: &str| -> Result<Session> {
+        let url = replica.url("postgres").replace("postgres@", role);
+        let session = Session::connect(&url).await?;
+        session.sql("BEGIN").await?;
+        Ok(session)
+    };
+    let (_reader, early) = (begin("reader@").await?, begin("app@").await?);
+    node.run(&format!("{ADD} --detach")).await?;
+    pair.until("retrying", "role app has an open transaction")
+        .await?;
+    let _late = begin("app@").await?;
+    early.sql("COMMIT").await?;
+    pair.until_no_warning().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_truncate_never_runs_an_owners_trigger_as_a_superuser_on_each_major() -> Result<()> {
+    let function = "CREATE FUNCTION fired() RETURNS trigger LANGUAGE plpgsql \
+         AS $$ BEGIN PERFORM public.spy('trigger'); RETURN NULL; END $$";
+    let trigger = |name: &str, table: &str| {
+        format!(
+            "CREATE TRIGGER {name} AFTER TRUNCATE ON {table} EXECUTE FUNCTION fired(); \
+             ALTER TABLE {table} ENABLE ALWAYS TRIGGER {name}"
+        )
+    };
+    // The source does not capture a table without a key, so the replica truncates it only through the foreign key.
+    let schema = format!(
+        "{SPY}; {TABLES}; SET ROLE app; {function}; CREATE TABLE keyless (id int REFERENCES t); {}; RESET ROLE",
+        trigger("copied", "keyless")
+    );
+    let pair = Pair::of(&schema, "").await?;
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    replica.sql("CREATE ROLE app").await?;
+    pair.follow("--whole-schema").await?;
+    source.sql("TRUNCATE t CASCADE").await?;
+    pair.until_applied().await?;
+
+    node.run("replica pause r1").await?;
+    assert_eq!(as_app(replica, &trigger("own", "t")).await?, None);
+    node.run("replica resume r1").await?;
+    source.sql("TRUNCATE t CASCADE").await?;
+    pair.until("halted", "role app controls trigger own on table public.t")
+        .await?;
+    let disable = "ALTER TABLE t DISABLE TRIGGER own";
+    replica.sql(disable).await?;
+    node.run("replica resume r1").await?;
+    pair.until_applied().await?;
+    assert_eq!(runs(replica, 0), [].into());
     Ok(())
 }

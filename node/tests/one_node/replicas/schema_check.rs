@@ -53,6 +53,8 @@ async fn a_warning_outlasts_a_restart_and_ends_with_a_verification_or_the_settin
          replica set r1 --schema-check 0s # 2: from 1s to 30d
          {ADD} --schema-check never # 2: or the word off
          replica add d --source shop --url $REPLICA --kind source --schema-check 1s # 2: cannot be used with
+         replica add d --source shop --url $REPLICA --kind source --whole-schema # 2: cannot be used with
+         replica add d --source shop --url $REPLICA --kind source --on-conflict skip # 2: cannot be used with
          replica set r1 --schema-check 1s"
     ))
     .await?;

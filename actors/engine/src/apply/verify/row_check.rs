@@ -22,6 +22,12 @@ const TABLE_ATTEMPTS_MAX: u8 = 5;
 /// The number of consecutive failed slices that causes a warning.
 const FAILURES_MAX: u32 = 12;
 
+/// A replica that lags by more than this would not reach the source's snapshot in time.
+pub const LAG_MAX: Duration = Duration::from_secs(5);
+
+/// How long a round waits for a lagging replica before it causes a warning.
+const LAG_WAIT_MAX: Duration = Duration::from_mins(15);
+
 /// Maximum pause after a failure.
 const RETRY_PAUSE_MAX: Duration = Duration::from_mins(1);
 
@@ -71,6 +77,8 @@ pub struct Round {
     suspects: BTreeSet<TableName>,
     /// Whether the latest slice has added a table to `suspects`.
     is_confirming: bool,
+    /// How long the round has waited for the replica to catch up since the latest slice.
+    lag_wait: Duration,
 }
 
 /// Returns the time until the next round is due. A clock that was set back delays it by one interval at most.
@@ -111,6 +119,7 @@ impl Round {
         });
         self.is_confirming = self.suspects.len() > suspect_count;
         (self.failure_count, self.failed_after, self.is_retrying) = (0, Duration::ZERO, false);
+        self.lag_wait = Duration::ZERO;
         for report in &slice.reports {
             let progress = match report.result {
                 VerifyResult::Equal | VerifyResult::Repaired => TableProgress::Equal,
@@ -160,6 +169,14 @@ impl Round {
         self.failure_count = self.failure_count.saturating_add(1);
         self.is_retrying = true;
         (self.failure_count >= FAILURES_MAX).then(|| excerpt(cause).into_owned())
+    }
+
+    /// Records a wait for a replica that lags by more than [`LAG_MAX`]. Returns the text of a warning once the waits are too long.
+    pub fn record_lag(&mut self, wait: Duration) -> Option<String> {
+        self.lag_wait = self.lag_wait.saturating_add(wait);
+        let seconds = LAG_MAX.as_secs();
+        (self.lag_wait >= LAG_WAIT_MAX)
+            .then(|| format!("the replica's lag has stayed above {seconds} s"))
     }
 
     /// Returns whether the latest slice has failed as a whole.
@@ -265,6 +282,16 @@ mod tests {
             round.record_failure("no slot", Duration::ZERO).unwrap(),
             "no slot"
         );
+    }
+
+    #[test]
+    fn a_long_wait_for_a_lagging_replica_causes_a_warning() {
+        let (mut round, wait) = (Round::default(), Duration::from_mins(10));
+        assert_eq!(round.record_lag(wait), None);
+        round.record(&mut slice(&["a", "b"], &[("a", VerifyResult::Equal)]));
+        assert_eq!(round.record_lag(wait), None);
+        let warning = round.record_lag(wait).unwrap();
+        assert_eq!(warning, "the replica's lag has stayed above 5 s");
     }
 
     #[test]

@@ -1,18 +1,10 @@
 -- Creates the event triggers that reject the DDL of untrusted roles while pgcapture writes to this database.
 --
--- A role is trusted if it may execute the function, which superusers always may. The names of the triggers have the prefixes
--- that schema comparisons and initial copies ignore.
+-- The names of the triggers have the prefixes that schema comparisons and initial copies ignore.
 CREATE FUNCTION pgcapture.guard_ddl() RETURNS event_trigger LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp SET pgcapture.is_copying = off AS $$
 DECLARE
-    -- The role may lack USAGE on the schema, which a cast to regproc needs.
-    this_function constant oid := (
-        SELECT f.oid FROM pg_proc AS f JOIN pg_namespace AS n ON n.oid = pronamespace
-        WHERE nspname = 'pgcapture' AND proname = 'guard_ddl'
-    );
-    -- A trusted role stays trusted after SET ROLE. It does not when it runs an owner's code as that owner, as autovacuum does.
-    is_trusted constant boolean := has_function_privilege(this_function, 'EXECUTE')
-        OR current_setting('role') = current_user::text AND has_function_privilege(session_user, this_function, 'EXECUTE');
+    is_trusted constant boolean := /* is trusted */;
     call_stack text;
     is_harmless boolean;
 BEGIN
