@@ -56,6 +56,7 @@ pub mod fallback;
 pub mod bindings;
 pub mod database_name;
 pub mod grants;
+pub mod local_objects;
 pub mod owner_clauses;
 pub mod partial_schema;
 pub mod pool_route;

@@ -1,15 +1,17 @@
-//! Checks that a replayed statement uses no object that a concurrent transaction has created since it ran on the source.
+//! Checks that the names in a replayed statement mean the objects that they meant on the source.
 //!
-//! [`pgcapture_engine::apply::bindings`] explains how that can happen.
+//! They could instead mean an object that [a concurrent transaction has created](pgcapture_engine::apply::bindings), or
+//! [one that only the replica has](pgcapture_engine::apply::local_objects).
 
 use pgcapture_engine::apply::{
     bindings::{first_wrong, is_overtaken, uses_to_compare},
     effects::Effects,
+    local_objects::Lookups,
 };
 
 use super::{
     renames::Undone,
-    statement::Statement,
+    statement::{Attempt, Statement},
     writer::{Abort, Writer},
 };
 
@@ -44,6 +46,21 @@ impl Writer<'_> {
         };
         self.flush_and_wait().await?;
         Ok(self.session.earlier_object(names).await?)
+    }
+
+    /// Describes a local object that the statement could use. Only a superuser has more rights than such an object's owner.
+    pub(super) async fn local_object(
+        &mut self,
+        statement: &Statement<'_>,
+        attempt: &Attempt,
+    ) -> Result<Option<String>, Abort> {
+        if self.options.has_owners || !self.session.is_superuser() {
+            return Ok(None);
+        }
+        let path = &attempt.context.search_path;
+        let lookups = Lookups::of(statement.tag, statement.sql, path, statement.effects);
+        self.flush_and_wait().await?;
+        Ok(self.session.local_object(&lookups).await?)
     }
 
     /// Call this before the statement runs. Returns `None` if it needs no check.

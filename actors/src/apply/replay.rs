@@ -21,7 +21,7 @@ use pgcapture_engine::{
         renames::Rename,
         role_clause::only_sets_role,
         stand_in_schedule::{Urgency, urgency},
-        stand_ins::{Setup, altered_tables, reassignment, with_stand_ins},
+        stand_ins::{REPLAY_ROLE, Setup, altered_tables, reassignment, with_stand_ins},
     },
     checkpoint::Checkpoint,
     dump::TableName,
@@ -228,6 +228,11 @@ impl Writer<'_> {
     ) -> Result<Vec<RowsWritten>, Abort> {
         let Statement { at, tag, .. } = *statement;
         let (mut attempt, circumstances) = self.prepare_attempt(statement).await?;
+        if let Some(object) = self.local_object(statement, &attempt).await? {
+            return self
+                .reject_local_object(statement, circumstances, &object)
+                .await;
+        }
         let conflict = match self.undo_later_renames(statement, &attempt, undone).await? {
             Some(reason) => Some(format!("{tag}: {reason}; {RUN_MANUALLY}")),
             None => self
@@ -251,9 +256,37 @@ impl Writer<'_> {
             self.undo().await?;
             return Ok(Vec::new());
         }
+        // The source records only the new name of a renamed object. Another role may also have just created an object.
+        if let Some(object) = self.local_object(statement, &attempt).await? {
+            self.undo().await?;
+            return self
+                .reject_local_object(statement, circumstances, &object)
+                .await;
+        }
         self.has_stale |= attempt.empties_stale;
         self.record_rename(at, &attempt, pending_move).await?;
         self.check(statement, replayed, undone).await
+    }
+
+    /// Omits a statement that could use a local object, or treats it as a conflict.
+    async fn reject_local_object(
+        &mut self,
+        statement: &Statement<'_>,
+        circumstances: FallbackContext<'_>,
+        object: &str,
+    ) -> Result<Vec<RowsWritten>, Abort> {
+        if circumstances.may_always_omit() {
+            self.log_omitted(statement, &format!("it could use {object}"));
+        } else {
+            let what = format!(
+                "{} could use or change {object}, and the applier does not trust that role; skip the statement if the replica \
+                 does not need it, or else rename that object or give it to role {REPLAY_ROLE}",
+                statement.tag
+            );
+            self.handle_ddl_conflict(statement.at, ConflictKind::Ddl { what })
+                .await?;
+        }
+        Ok(Vec::new())
     }
 
     /// Changes `attempt` until it succeeds, and leaves its savepoint open. Returns `None` if the statement is omitted or skipped.

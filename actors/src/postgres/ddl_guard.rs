@@ -7,10 +7,7 @@
 
 use std::time::Duration;
 
-use pgcapture_engine::{
-    apply::stand_ins::{NAME_PATTERN, REPLAY_ROLE},
-    codes::initial_copy::OPEN_TRANSACTION,
-};
+use pgcapture_engine::{apply::stand_ins::ROLE_PATTERN, codes::initial_copy::OPEN_TRANSACTION};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -60,11 +57,10 @@ impl GuardedDdl {
             Self::All => include_str!("ddl_guard/all_ddl.sql"),
             Self::Replacements => include_str!("ddl_guard/replacements.sql"),
         };
-        let stand_ins = quote_literal(&format!("{NAME_PATTERN}|^{REPLAY_ROLE}$"));
         script
             .replace("/* is trusted */", IS_TRUSTED)
             .replace("/* lock key */", LOCK_KEY)
-            .replace("/* stand-in pattern */", &stand_ins)
+            .replace("/* stand-in pattern */", &quote_literal(ROLE_PATTERN))
             + &make_private_sql("pgcapture.guard_ddl")
     }
 

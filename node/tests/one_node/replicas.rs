@@ -9,6 +9,7 @@ mod event_triggers;
 mod forgery;
 mod key_order;
 mod local_differences;
+mod local_objects;
 mod lost_ddl;
 mod messages;
 mod migrations;

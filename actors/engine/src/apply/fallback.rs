@@ -164,9 +164,7 @@ impl FallbackContext<'_> {
             (Fallback::WithoutData, makes_view),
             (
                 Fallback::Skip,
-                self.is_optional()
-                    || self.is_unneeded && is_undefined(sqlstate)
-                    || self.sets_schema_owner && !self.has_owners,
+                self.may_always_omit() || self.is_unneeded && is_undefined(sqlstate),
             ),
         ];
         let mut possible = fallbacks.into_iter().filter(|(_, applies)| *applies);
@@ -181,6 +179,12 @@ impl FallbackContext<'_> {
     #[must_use]
     pub fn retires_login(&self, sql: &str, tried: &[Fallback]) -> bool {
         self.tag == "DROP OWNED" && !sql.contains(',') && !tried.contains(&Fallback::DropByName)
+    }
+
+    /// Returns whether the statement is omitted, whatever keeps it from running.
+    #[must_use]
+    pub fn may_always_omit(&self) -> bool {
+        self.is_optional() || self.sets_schema_owner && !self.has_owners
     }
 
     /// Returns whether the statement can be skipped without the replica diverging from the source.

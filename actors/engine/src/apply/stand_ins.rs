@@ -32,6 +32,9 @@ pub const SUPERUSER_COMMENT: &str = "pgcapture: the stand-in of a superuser";
 /// A regular expression for the names of stand-ins.
 pub const NAME_PATTERN: &str = "^pgcapture_(as|for)_";
 
+/// Like [`NAME_PATTERN`], and also matches [`REPLAY_ROLE`].
+pub const ROLE_PATTERN: &str = "^pgcapture_(as_|for_|replay$)";
+
 /// The longest role name that fits into its stand-in's name.
 const PLAIN_NAME_BYTES_MAX: usize = 50;
 

@@ -1,7 +1,7 @@
 //! Checks that the names in a replayed statement mean the same objects as on the source.
 
-use pgcapture_engine::apply::bindings::Binding;
-use serde_json::Value;
+use pgcapture_engine::apply::{bindings::Binding, local_objects::Lookups, stand_ins::ROLE_PATTERN};
+use serde_json::{Value, json};
 
 use super::Session;
 use crate::postgres::{PgError, ddl::NAMED, quote_literal, row::Row};
@@ -36,6 +36,22 @@ impl Session {
               WHERE named.kind = s.kind AND object_name = name AND nspname = ANY (earlier) OFFSET 0) found"
         );
         self.connection.query_value(&sql, &[&names]).await
+    }
+
+    /// Describes a [local object](pgcapture_engine::apply::local_objects) that one of `lookups` could select.
+    pub(crate) async fn local_object(
+        &mut self,
+        lookups: &Lookups,
+    ) -> Result<Option<String>, PgError> {
+        let (sql, lookups) = (
+            include_str!("local_objects.sql"),
+            json!(lookups).to_string(),
+        );
+        let found: Vec<String> = self
+            .connection
+            .query_column(sql, &[&lookups, &ROLE_PATTERN])
+            .await?;
+        Ok(found.into_iter().next())
     }
 
     /// Returns the IDs of the subtransactions that have written dependencies so far, for [`Self::unexpected_bindings`].

@@ -202,6 +202,9 @@ async fn the_owner_of_a_schema_can_change_only_its_own_objects_on_each_major() -
         "BEGIN ISOLATION LEVEL SERIALIZABLE; CREATE SCHEMA own CREATE TABLE own (id int PRIMARY KEY); \
          CREATE FUNCTION own.f() RETURNS int RETURN 1; DROP SCHEMA own CASCADE; COMMIT",
         "CREATE TEMP TABLE own (); DROP TABLE own",
+        "CREATE TYPE span AS RANGE (subtype = float8); DROP TYPE span",
+        "CREATE EXTENSION citext; DROP EXTENSION citext",
+        "CREATE SCHEMA \"Own\"; ALTER SCHEMA \"Own\" OWNER TO app",
     ] {
         assert_eq!(as_app(replica, statement).await?, None, "{statement}");
     }

@@ -1,0 +1,81 @@
+//! Replayed DDL leaves the objects of the replica's other users alone, and runs none of their code.
+
+use pgcapture_harness::Result;
+
+use super::{
+    pair::Pair,
+    privileges::{SPY, runs},
+};
+
+/// The source does not capture the tables without a key.
+const SOURCE: &str = "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v varchar); \
+     INSERT INTO t VALUES (1, 'a'); CREATE DOMAIN email AS text; CREATE SCHEMA etl; CREATE TABLE etl.log (id int); \
+     CREATE TABLE etl.old (id int); CREATE ROLE author; ALTER TABLE etl.log OWNER TO author; GRANT USAGE ON SCHEMA etl TO author; \
+     CREATE SCHEMA first";
+
+const LOCAL: &str = "GRANT CREATE ON DATABASE postgres TO app; SET ROLE app; \
+     CREATE DOMAIN email AS text CHECK (spy('domain') > 0); \
+     CREATE FUNCTION lower(varchar) RETURNS text IMMUTABLE RETURN spy('overload')::text; \
+     CREATE FUNCTION same(varchar, varchar) RETURNS bool IMMUTABLE RETURN spy('operator') > 0; \
+     CREATE OPERATOR = (FUNCTION = same, LEFTARG = varchar, RIGHTARG = varchar); \
+     CREATE SCHEMA etl CREATE TABLE log (id int) CREATE TABLE old (id int) CREATE TABLE t (id int); INSERT INTO etl.log VALUES (1); \
+     ALTER TABLE etl.log ADD CHECK (spy('table') > 0) NOT VALID; CREATE SCHEMA first CREATE TABLE done (id int)";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_that_could_use_another_roles_object_halts_on_each_major() -> Result<()> {
+    let pair = Pair::of(SOURCE, "--tables public.t,public.done").await?;
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    pair.follow("").await?;
+    replica.sql(SPY).await?;
+    replica.sql(LOCAL).await?;
+    let harmless = "ALTER TABLE t ADD email text, ADD log int CHECK (upper(v) <> ''); COMMENT ON TABLE etl.log IS 'theirs'; \
+         SET search_path = public, etl; CREATE INDEX ON t (log)";
+    source.sql(harmless).await?;
+    pair.until_applied().await?;
+
+    for (statement, object) in [
+        (
+            "ALTER TABLE t ADD CHECK (lower(v) <> '')",
+            "function public.lower(character varying)",
+        ),
+        (
+            "ALTER TABLE t ADD CHECK (v IN ('a'))",
+            "operator public.=(character varying,character varying)",
+        ),
+        (
+            "SET search_path = first, public; ALTER TABLE done ALTER id SET DEFAULT 0",
+            "table first.done",
+        ),
+        ("ALTER TABLE etl.log ALTER id TYPE bigint", "table etl.log"),
+        (
+            "SET search_path = etl; ALTER TABLE old RENAME TO new",
+            "table etl.new",
+        ),
+        ("SET ROLE author; DROP TABLE etl.log", "table etl.log"),
+        ("ALTER SCHEMA etl RENAME TO other", "schema etl"),
+    ] {
+        source.sql(statement).await?;
+        pair.until("halted", &format!("{object} of role app"))
+            .await?;
+        node.run("replica skip r1").await?;
+        pair.until_applied().await?;
+    }
+    let untouched = "SELECT concat_ws(' ', id, pg_typeof(id), to_regclass('etl.old'), obj_description(tableoid)) FROM etl.log";
+    assert_eq!(replica.value(untouched).await?, "1 integer etl.old");
+
+    source.sql("ALTER TABLE t ADD e email").await?;
+    pair.until("halted", "type public.email of role app")
+        .await?;
+    assert_eq!(runs(replica, 0), [].into());
+    let adopt = "ALTER DOMAIN email DROP CONSTRAINT email_check; ALTER DOMAIN email OWNER TO pgcapture_replay";
+    replica.sql(adopt).await?;
+    node.run("replica resume r1").await?;
+    pair.until_applied().await?;
+
+    let trust = "GRANT EXECUTE ON FUNCTION pgcapture.guard_ddl TO app";
+    replica.sql(trust).await?;
+    source
+        .sql("ALTER TABLE t ALTER log SET DEFAULT length(lower('A'::text))")
+        .await?;
+    pair.until_applied().await
+}
