@@ -10,7 +10,8 @@ refs AS (
 named AS (
     SELECT
         o.classid, o.objid, o.owner_id,
-        namespace = 'routines' OR rank() OVER (PARTITION BY namespace, qualifier, name, o.classid ORDER BY place) = 1 AS is_selected
+        namespace = 'routines'
+        OR rank() OVER (PARTITION BY namespace, qualifier, name, o.classid ORDER BY place) = 1 AS is_selected
     FROM refs, LATERAL (
         SELECT tableoid, oid, relowner, relnamespace FROM pg_class WHERE namespace = 'types' AND relname = name
         UNION ALL
