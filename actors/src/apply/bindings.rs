@@ -6,12 +6,12 @@
 use pgcapture_engine::apply::{
     bindings::{first_wrong, is_overtaken, uses_to_compare},
     effects::Effects,
-    local_objects::Lookups,
+    local_objects::{LocalObject, Lookups},
 };
 
 use super::{
     renames::Undone,
-    statement::{Attempt, Statement},
+    statement::Statement,
     writer::{Abort, Writer},
 };
 
@@ -48,19 +48,18 @@ impl Writer<'_> {
         Ok(self.session.earlier_object(names).await?)
     }
 
-    /// Describes a local object that the statement could use. Only a superuser has more rights than such an object's owner.
-    pub(super) async fn local_object(
+    /// Returns the local objects that the statement could use. They are a risk only if the session's role is a superuser.
+    pub(super) async fn local_objects(
         &mut self,
         statement: &Statement<'_>,
-        attempt: &Attempt,
-    ) -> Result<Option<String>, Abort> {
+        path: &str,
+    ) -> Result<Vec<LocalObject>, Abort> {
         if self.options.has_owners || !self.session.is_superuser() {
-            return Ok(None);
+            return Ok(Vec::new());
         }
-        let path = &attempt.context.search_path;
         let lookups = Lookups::of(statement.tag, statement.sql, path, statement.effects);
         self.flush_and_wait().await?;
-        Ok(self.session.local_object(&lookups).await?)
+        Ok(self.session.local_objects(&lookups).await?)
     }
 
     /// Call this before the statement runs. Returns `None` if it needs no check.

@@ -5,6 +5,8 @@
 //! source's fingerprint. A table is copied again if the statement changes its rows or fills them
 //! with different values.
 
+use std::mem;
+
 use pgcapture_engine::{
     apply::{
         conflict::ConflictKind,
@@ -16,12 +18,15 @@ use pgcapture_engine::{
             updated_extension,
         },
         grants::{changes_only_privileges, without_grants},
+        local_objects::first_reachable,
         owner_clauses::named_owners,
-        partial_schema::{is_dispensable, may_omit, sets_schema_owner, target_schemas},
+        partial_schema::{
+            is_dispensable, may_omit, sets_schema_owner, stores_search_path, target_schemas,
+        },
         renames::Rename,
         role_clause::only_sets_role,
         stand_in_schedule::{Urgency, urgency},
-        stand_ins::{REPLAY_ROLE, Setup, altered_tables, reassignment, with_stand_ins},
+        stand_ins::{Setup, altered_tables, reassignment, with_stand_ins},
     },
     checkpoint::Checkpoint,
     dump::TableName,
@@ -155,8 +160,13 @@ impl Writer<'_> {
             attempt.shadowing.clone_from(&effects.shadowing);
             attempt.uses.clone_from(&effects.uses);
         }
-        // A schema that has been created or granted since the statement ran must not join its search path.
-        let effects = self.if_overtaken(statement).filter(|_| !has_renamed_schema);
+        // A schema must not join the search path if it has been created or granted since the statement ran, or if only the
+        // replica has it. `FROM CURRENT` stores the path, which should then stay as it was written.
+        let is_shared = !self.options.has_owners && !stores_search_path(statement.sql);
+        let effects = statement.effects.filter(|_| is_shared);
+        let effects = effects
+            .or(self.if_overtaken(statement))
+            .filter(|_| !has_renamed_schema);
         if let Some(path) = effects.and_then(|it| it.effective_path.as_ref()) {
             attempt.context.search_path.clone_from(path);
         }
@@ -228,9 +238,12 @@ impl Writer<'_> {
     ) -> Result<Vec<RowsWritten>, Abort> {
         let Statement { at, tag, .. } = *statement;
         let (mut attempt, circumstances) = self.prepare_attempt(statement).await?;
-        if let Some(object) = self.local_object(statement, &attempt).await? {
+        let path = attempt.context.search_path.clone();
+        let local = self.local_objects(statement, &path).await?;
+        attempt.hidden = local.iter().filter_map(|it| it.hiding.clone()).collect();
+        if let Some(object) = first_reachable(&local, &attempt.hidden) {
             return self
-                .reject_local_object(statement, circumstances, &object)
+                .reject_local_object(statement, circumstances, &object.description)
                 .await;
         }
         let conflict = match self.undo_later_renames(statement, &attempt, undone).await? {
@@ -257,10 +270,11 @@ impl Writer<'_> {
             return Ok(Vec::new());
         }
         // The source records only the new name of a renamed object. Another role may also have just created an object.
-        if let Some(object) = self.local_object(statement, &attempt).await? {
+        let local = self.local_objects(statement, &path).await?;
+        if let Some(object) = first_reachable(&local, &attempt.hidden) {
             self.undo().await?;
             return self
-                .reject_local_object(statement, circumstances, &object)
+                .reject_local_object(statement, circumstances, &object.description)
                 .await;
         }
         self.has_stale |= attempt.empties_stale;
@@ -279,8 +293,8 @@ impl Writer<'_> {
             self.log_omitted(statement, &format!("it could use {object}"));
         } else {
             let what = format!(
-                "{} could use or change {object}, and the applier does not trust that role; skip the statement if the replica \
-                 does not need it, or else rename that object or give it to role {REPLAY_ROLE}",
+                "{} could use or change {object}, and the applier does not trust that role; rename that object if the \
+                 replica needs the statement, or see \"Objects of other roles\" in docs/replicas.md",
                 statement.tag
             );
             self.handle_ddl_conflict(statement.at, ConflictKind::Ddl { what })
@@ -404,7 +418,12 @@ impl Writer<'_> {
                     self.note_for_stand_ins(Some(Urgency::Immediate));
                 }
             }
-            Some(Fallback::DropByName) => *attempt = drop_by_name(statement),
+            Some(Fallback::DropByName) => {
+                *attempt = Attempt {
+                    hidden: mem::take(&mut attempt.hidden),
+                    ..drop_by_name(statement)
+                };
+            }
             Some(Fallback::WithoutData) => {
                 attempt.sql = without_data(statement.sql);
                 tried.retain(|it| *it != Fallback::WithoutDatabase);

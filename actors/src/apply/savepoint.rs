@@ -69,6 +69,10 @@ impl Writer<'_> {
                 return Ok(Err(error));
             }
         }
+        let hidden = self.session.hide(&attempt.hidden).await;
+        if let Err(error) = self.undo_if_rejected(hidden).await? {
+            return Ok(Err(error));
+        }
         for table in &attempt.marks_stale {
             self.session.mark_stale(table, true).await?;
         }
@@ -92,6 +96,13 @@ impl Writer<'_> {
         }
         if let Some(uses) = attempt.uses.as_ref().filter(|_| result.is_ok()) {
             result = self.session.check_used(uses).await.and(result);
+        }
+        if result.is_ok() {
+            result = self
+                .session
+                .restore_hidden(&attempt.hidden)
+                .await
+                .and(result);
         }
         self.undo_if_rejected(result).await
     }

@@ -5,6 +5,7 @@ use pgcapture_engine::{
         ddl::{Context, switches_all_triggers, with_login},
         effects::{Effects, Object},
         fallback::FallbackContext,
+        local_objects::Hiding,
         partial_schema::Adapted,
         stand_ins::Setup,
     },
@@ -51,6 +52,8 @@ pub(super) struct Attempt {
     pub(super) shadowing: Option<String>,
     /// The objects that the statement's definitions depend on. They must exist afterwards; see [`Effects::uses`].
     pub(super) uses: Option<serde_json::Value>,
+    /// The overloads of the replica's other users that are out of reach while the statement runs.
+    pub(super) hidden: Vec<Hiding>,
     /// For a statement on all triggers of a table: the facts that the source has recorded.
     pub(super) trigger_facts: Option<Vec<String>>,
     /// Whether to empty the stale tables before the statement runs.

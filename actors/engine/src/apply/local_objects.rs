@@ -10,6 +10,7 @@ use serde::Serialize;
 use super::{
     ddl::{Kind, Token, Tokens, identifier, upper_tokens},
     effects::Effects,
+    fallback::updated_extension,
 };
 
 /// The operators that PostgreSQL looks up by name for one of [`IMPLYING_WORDS`].
@@ -18,14 +19,57 @@ const IMPLYING_WORDS: [&str; 10] = [
     "BETWEEN", "CASE", "DISTINCT", "ILIKE", "IN", "LIKE", "NATURAL", "NULLIF", "SIMILAR", "USING",
 ];
 
+/// Kinds of objects that the source does not record when a statement alters or drops them.
+const OTHER_KINDS: [&str; 7] = [
+    "COLLATION",
+    "CONVERSION",
+    "EXTENSION",
+    "SERVER",
+    "STATISTICS",
+    "TEXT SEARCH CONFIGURATION",
+    "TEXT SEARCH DICTIONARY",
+];
+
+/// A local object that a statement could reach.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocalObject {
+    /// For example, `table etl.log of role etl`.
+    pub description: String,
+    /// Set for an overload of a function or operator, which need not keep the statement from running.
+    pub hiding: Option<Hiding>,
+}
+
+/// The statements that put an overload out of a replayed statement's reach, and back. Both run in the statement's
+/// transaction, so no other session notices.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hiding {
+    pub hide: String,
+    pub restore: String,
+}
+
+/// Returns the first of `found` that a statement can reach in spite of `hidden`.
+#[must_use]
+pub fn first_reachable<'a>(found: &'a [LocalObject], hidden: &[Hiding]) -> Option<&'a LocalObject> {
+    let is_hidden = |it: &LocalObject| it.hiding.as_ref().is_some_and(|it| hidden.contains(it));
+    found.iter().find(|it| !is_hidden(it))
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Namespace {
     /// Relations and types, of which a name selects the first on the search path.
     Types,
-    /// Routines, of which a name can select any overload on the search path.
+    /// Like `Types`, for a word that may not be a type's name.
+    Domains,
+    /// The tables that are declared `OF` the named type.
+    TypedTables,
+    /// The routines that the statement changes or needs.
     Routines,
+    /// The routines that a call could select instead of the source's. They are [hidden](LocalObject::hiding).
+    Overloads,
     Schemas,
+    /// The kinds of objects in [`OTHER_KINDS`].
+    Others,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -49,6 +93,8 @@ pub struct Lookups {
 struct Mention {
     qualifier: Option<String>,
     name: String,
+    /// The two tokens before the name and its qualifier, in upper case.
+    before: [String; 2],
     /// The following token, in upper case.
     next: String,
 }
@@ -67,27 +113,20 @@ impl Lookups {
         let unqualified = BTreeSet::from_iter(unqualified.map(|it| &it.name));
         for (namespace, schema, name) in &recorded {
             lookups.add(*namespace, Some(schema), name);
-            if lookups.path.contains(schema) && unqualified.contains(name) {
+            if *namespace == Namespace::Routines {
+                lookups.add(Namespace::Overloads, None, name);
+            } else if lookups.path.contains(schema) && unqualified.contains(name) {
                 lookups.add(*namespace, None, name);
             }
+            if tag == "ALTER TYPE" {
+                lookups.add(Namespace::TypedTables, Some(schema), name);
+            }
         }
-        // The source records no objects for these statements.
-        let has_no_objects = matches!(tag, "COMMENT" | "REVOKE" | "SECURITY LABEL");
-        for Mention {
-            qualifier,
-            name,
-            next,
-        } in &mentioned
-        {
-            if matches!(tag, "ALTER SCHEMA" | "DROP SCHEMA") {
-                lookups.add(Namespace::Schemas, None, name);
-            }
-            let is_target = has_no_objects && matches!(next.as_str(), "IS" | "FROM" | ",");
-            if next == "(" || is_target {
-                lookups.add(Namespace::Routines, qualifier.as_ref(), name);
-            }
-            if qualifier.is_some() || is_target {
-                lookups.add(Namespace::Types, qualifier.as_ref(), name);
+        // Updating an extension removes nothing that its owner needs, and the replicated tables may use it too.
+        let target = unrecorded_target(tag).filter(|_| updated_extension(tag, sql).is_none());
+        for mention in &mentioned {
+            for namespace in target.into_iter().chain(mention.namespaces(tag)) {
+                lookups.add(namespace, mention.qualifier.as_ref(), &mention.name);
             }
         }
         lookups
@@ -99,6 +138,45 @@ impl Lookups {
             qualifier: schema.cloned(),
             name: name.to_owned(),
         });
+    }
+}
+
+impl Mention {
+    /// Returns where PostgreSQL may look this name up, judging by the tokens around it.
+    fn namespaces(&self, tag: &str) -> Vec<Namespace> {
+        let (before, next) = (
+            self.before.each_ref().map(String::as_str),
+            self.next.as_str(),
+        );
+        // The source records no objects for these statements.
+        let is_target = matches!(tag, "COMMENT" | "REVOKE" | "SECURITY LABEL")
+            && matches!(next, "(" | "," | "FROM" | "IS");
+        let conditions = [
+            (
+                Namespace::Types,
+                is_target || self.qualifier.is_some() || before == [":", ":"],
+            ),
+            (
+                Namespace::Domains,
+                matches!(before, [_, "AS"]) || next.starts_with(['(', '\'']),
+            ),
+            (Namespace::Routines, is_target),
+            // `(value).name` is another way to write `name(value)`.
+            (Namespace::Overloads, next == "(" || before == [")", "."]),
+        ];
+        conditions
+            .into_iter()
+            .filter_map(|(namespace, applies)| applies.then_some(namespace))
+            .collect()
+    }
+}
+
+/// Returns the kind of object that any name in a statement could be, if the source does not record the statement's target.
+fn unrecorded_target(tag: &str) -> Option<Namespace> {
+    match tag.split_once(' ')? {
+        ("ALTER" | "DROP", "SCHEMA") => Some(Namespace::Schemas),
+        ("ALTER" | "DROP", kind) if OTHER_KINDS.contains(&kind) => Some(Namespace::Others),
+        _ => None,
     }
 }
 
@@ -145,18 +223,23 @@ fn mentions(sql: &str) -> Vec<Mention> {
     let name = |token: &Token<'_>| {
         (token.kind == Kind::Word || token.text.starts_with('"')).then(|| identifier(token.text))
     };
+    let upper = |at: Option<usize>| {
+        let token = at.and_then(|at| tokens.get(at));
+        token
+            .map(|it| it.text.to_ascii_uppercase())
+            .unwrap_or_default()
+    };
     let mention = |(at, token): (usize, _)| {
-        let before = at.checked_sub(2).and_then(|start| tokens.get(start..at));
+        let qualifier = match at.checked_sub(2).and_then(|start| tokens.get(start..at)) {
+            Some([schema, dot]) if dot.text == "." => name(schema),
+            _ => None,
+        };
+        let skipped = if qualifier.is_some() { 2 } else { 0 };
         Some(Mention {
             name: name(token)?,
-            qualifier: match before {
-                Some([schema, dot]) if dot.text == "." => name(schema),
-                _ => None,
-            },
-            next: tokens
-                .get(at + 1)
-                .map(|it| it.text.to_ascii_uppercase())
-                .unwrap_or_default(),
+            qualifier,
+            before: [2, 1].map(|distance| upper(at.checked_sub(skipped + distance))),
+            next: upper(Some(at + 1)),
         })
     };
     tokens.iter().enumerate().filter_map(mention).collect()
@@ -209,27 +292,58 @@ mod tests {
     }
 
     #[test]
-    fn every_call_can_select_an_overload_unless_it_is_in_a_string() {
-        let sql = "ALTER TABLE t ALTER v TYPE text USING lower (v) || s.\"F\"('upper(v)')";
-        assert_eq!(
-            references("ALTER TABLE", sql, json!({})),
-            ["Types s.F", "Routines *.lower", "Routines s.F"]
-        );
+    fn calls_and_casts_are_found_unless_they_are_in_a_string() {
+        let sql = "ALTER TABLE t ALTER v TYPE text USING s.\"F\" ((v).lower::email, 'upper(v)', CAST(v AS code))";
+        let found = references("ALTER TABLE", sql, json!({}));
+        for expected in [
+            "Overloads s.F",
+            "Overloads *.lower",
+            "Types *.email",
+            "Domains *.code",
+        ] {
+            assert!(found.contains(&expected.to_owned()), "{found:?}");
+        }
+        assert!(!found.concat().contains("upper"), "{found:?}");
     }
 
     #[test]
     fn a_dropped_column_counts_as_its_table() {
         let effects = json!({"dropped": [["etl", "log", "v"], ["etl"]]});
+        let found = references("ALTER TABLE", "", effects);
         assert_eq!(
-            references("ALTER TABLE", "ALTER TABLE etl.log DROP v", effects),
-            ["Types etl.log", "Routines etl.log"]
+            found,
+            ["Types etl.log", "Routines etl.log", "Overloads *.log"]
         );
     }
 
     #[test]
-    fn the_target_of_a_revoke_is_found_in_its_text() {
+    fn a_target_that_the_source_does_not_record_is_found_in_the_text() {
         let found = references("REVOKE", "REVOKE ALL ON log FROM guest", json!({}));
         assert_eq!(found, ["Types *.log", "Routines *.log"]);
+        let found = references("DROP EXTENSION", "DROP EXTENSION citext", json!({}));
+        assert!(found.contains(&"Others *.citext".to_owned()), "{found:?}");
+        let found = references(
+            "ALTER EXTENSION",
+            "ALTER EXTENSION citext UPDATE",
+            json!({}),
+        );
+        assert_eq!(found, [""; 0]);
+    }
+
+    #[test]
+    fn an_overload_that_appears_during_the_statement_is_reachable() {
+        let overload = |name: &str| LocalObject {
+            description: name.to_owned(),
+            hiding: Some(Hiding {
+                hide: name.to_owned(),
+                restore: String::new(),
+            }),
+        };
+        let (early, late) = (overload("early"), overload("late"));
+        let hidden = Vec::from_iter(early.hiding.clone());
+        let found = [early, late];
+        assert_eq!(first_reachable(&found[..1], &hidden), None);
+        assert_eq!(first_reachable(&found, &hidden), found.last());
     }
 
     #[test]

@@ -94,6 +94,14 @@ pub fn sets_schema_owner(tag: &str, sql: &str) -> bool {
     tag == "ALTER SCHEMA" && upper_tokens(sql).windows(2).any(|it| it == ["OWNER", "TO"])
 }
 
+/// Returns whether a statement may store the session's search path in a routine.
+#[must_use]
+pub fn stores_search_path(sql: &str) -> bool {
+    upper_tokens(sql)
+        .windows(2)
+        .any(|it| it == ["FROM", "CURRENT"])
+}
+
 /// Returns whether a statement is `ALTER SCHEMA public OWNER TO`. The new owner could drop the replica's own tables.
 fn sets_public_owner(sql: &str) -> bool {
     let tokens = upper_tokens(sql);

@@ -1,6 +1,10 @@
 //! Checks that the names in a replayed statement mean the same objects as on the source.
 
-use pgcapture_engine::apply::{bindings::Binding, local_objects::Lookups, stand_ins::ROLE_PATTERN};
+use pgcapture_engine::apply::{
+    bindings::Binding,
+    local_objects::{Hiding, LocalObject, Lookups},
+    stand_ins::ROLE_PATTERN,
+};
 use serde_json::{Value, json};
 
 use super::Session;
@@ -38,20 +42,40 @@ impl Session {
         self.connection.query_value(&sql, &[&names]).await
     }
 
-    /// Describes a [local object](pgcapture_engine::apply::local_objects) that one of `lookups` could select.
-    pub(crate) async fn local_object(
+    /// Returns the local objects that `lookups` could select.
+    pub(crate) async fn local_objects(
         &mut self,
         lookups: &Lookups,
-    ) -> Result<Option<String>, PgError> {
+    ) -> Result<Vec<LocalObject>, PgError> {
         let (sql, lookups) = (
             include_str!("local_objects.sql"),
             json!(lookups).to_string(),
         );
-        let found: Vec<String> = self
+        let rows = self
             .connection
-            .query_column(sql, &[&lookups, &ROLE_PATTERN])
+            .query(sql, &[&lookups, &ROLE_PATTERN])
             .await?;
-        Ok(found.into_iter().next())
+        let object = |row: &Row| {
+            let (hide, restore): (Option<String>, Option<String>) =
+                (row.get("hide")?, row.get("restore")?);
+            Ok(LocalObject {
+                description: row.get("description")?,
+                hiding: hide
+                    .zip(restore)
+                    .map(|(hide, restore)| Hiding { hide, restore }),
+            })
+        };
+        rows.iter().map(object).collect()
+    }
+
+    pub(crate) async fn hide(&mut self, overloads: &[Hiding]) -> Result<(), PgError> {
+        self.run_own_ddl(overloads.iter().map(|it| it.hide.clone()).collect())
+            .await
+    }
+
+    pub(crate) async fn restore_hidden(&mut self, overloads: &[Hiding]) -> Result<(), PgError> {
+        self.run_own_ddl(overloads.iter().map(|it| it.restore.clone()).collect())
+            .await
     }
 
     /// Returns the IDs of the subtransactions that have written dependencies so far, for [`Self::unexpected_bindings`].

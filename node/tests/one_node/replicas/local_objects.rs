@@ -11,7 +11,7 @@ use super::{
 const SOURCE: &str = "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v varchar); \
      INSERT INTO t VALUES (1, 'a'); CREATE DOMAIN email AS text; CREATE SCHEMA etl; CREATE TABLE etl.log (id int); \
      CREATE TABLE etl.old (id int); CREATE ROLE author; ALTER TABLE etl.log OWNER TO author; GRANT USAGE ON SCHEMA etl TO author; \
-     CREATE SCHEMA first";
+     CREATE SCHEMA first; CREATE EXTENSION pg_trgm";
 
 const LOCAL: &str = "GRANT CREATE ON DATABASE postgres TO app; SET ROLE app; \
      CREATE DOMAIN email AS text CHECK (spy('domain') > 0); \
@@ -19,29 +19,38 @@ const LOCAL: &str = "GRANT CREATE ON DATABASE postgres TO app; SET ROLE app; \
      CREATE FUNCTION same(varchar, varchar) RETURNS bool IMMUTABLE RETURN spy('operator') > 0; \
      CREATE OPERATOR = (FUNCTION = same, LEFTARG = varchar, RIGHTARG = varchar); \
      CREATE SCHEMA etl CREATE TABLE log (id int) CREATE TABLE old (id int) CREATE TABLE t (id int); INSERT INTO etl.log VALUES (1); \
-     ALTER TABLE etl.log ADD CHECK (spy('table') > 0) NOT VALID; CREATE SCHEMA first CREATE TABLE done (id int)";
+     ALTER TABLE etl.log ADD CHECK (spy('table') > 0) NOT VALID; CREATE SCHEMA first CREATE TABLE done (id int); \
+     CREATE EXTENSION pg_trgm; CREATE SCHEMA only_here; GRANT ALL ON SCHEMA only_here TO PUBLIC";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_statement_that_could_use_another_roles_object_halts_on_each_major() -> Result<()> {
+async fn replayed_ddl_never_uses_another_roles_object_on_each_major() -> Result<()> {
     let pair = Pair::of(SOURCE, "--tables public.t,public.done").await?;
     let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
     pair.follow("").await?;
     replica.sql(SPY).await?;
     replica.sql(LOCAL).await?;
-    let harmless = "ALTER TABLE t ADD email text, ADD log int CHECK (upper(v) <> ''); COMMENT ON TABLE etl.log IS 'theirs'; \
-         SET search_path = public, etl; CREATE INDEX ON t (log)";
+    let harmless = "ALTER TABLE t ADD email text, ADD log int, ADD CHECK (lower(v) <> ''), ADD CHECK ((v).lower IN ('a')); \
+         COMMENT ON TABLE etl.log IS 'theirs'; SET search_path = only_here, public, etl; CREATE INDEX ON t (log); \
+         CREATE TYPE made AS ENUM (); CREATE TYPE pair AS (n int); DROP OPERATOR IF EXISTS = (varchar, varchar)";
     source.sql(harmless).await?;
     pair.until_applied().await?;
+    let as_on_source = "SELECT to_regtype('public.made') IS NOT NULL AND NOT EXISTS (SELECT FROM pg_depend \
+         WHERE refobjid IN ('public.lower(varchar)'::regprocedure, 'public.=(varchar, varchar)'::regoperator))";
+    assert_eq!(replica.value(as_on_source).await?, "t");
+    replica
+        .sql("SET ROLE app; CREATE TABLE typed OF pair")
+        .await?;
 
     for (statement, object) in [
         (
-            "ALTER TABLE t ADD CHECK (lower(v) <> '')",
-            "function public.lower(character varying)",
+            "ALTER TABLE t ALTER email TYPE text USING v::email",
+            "type public.email",
         ),
         (
-            "ALTER TABLE t ADD CHECK (v IN ('a'))",
-            "operator public.=(character varying,character varying)",
+            "ALTER TYPE pair ALTER ATTRIBUTE n TYPE bigint CASCADE",
+            "table public.typed",
         ),
+        ("DROP EXTENSION pg_trgm", "extension pg_trgm"),
         (
             "SET search_path = first, public; ALTER TABLE done ALTER id SET DEFAULT 0",
             "table first.done",
@@ -75,7 +84,9 @@ async fn a_statement_that_could_use_another_roles_object_halts_on_each_major() -
     let trust = "GRANT EXECUTE ON FUNCTION pgcapture.guard_ddl TO app";
     replica.sql(trust).await?;
     source
-        .sql("ALTER TABLE t ALTER log SET DEFAULT length(lower('A'::text))")
+        .sql("CREATE FUNCTION lower(int) RETURNS int RETURN 7")
         .await?;
-    pair.until_applied().await
+    pair.until_applied().await?;
+    assert_eq!(replica.value("SELECT lower(1)").await?, "7");
+    Ok(())
 }
