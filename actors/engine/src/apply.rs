@@ -48,6 +48,7 @@ pub mod ddl;
 
 pub mod effects;
 pub mod encoding;
+pub mod evaluation;
 
 pub mod owner_notices;
 

@@ -6,7 +6,8 @@
 use pgcapture_engine::apply::{
     bindings::{first_wrong, is_overtaken, uses_to_compare},
     effects::Effects,
-    local_objects::{LocalObject, Lookups},
+    evaluation::may_evaluate,
+    local_objects::{Hiding, LocalObject, Lookups},
 };
 
 use super::{
@@ -62,12 +63,39 @@ impl Writer<'_> {
         Ok(self.session.local_objects(&lookups).await?)
     }
 
+    /// Returns the statements that hide all local routines and operators from a statement that runs as the session's role.
+    pub(super) async fn all_local_overloads(&mut self) -> Result<Vec<Hiding>, Abort> {
+        if !self.session.is_superuser() {
+            return Ok(Vec::new());
+        }
+        let found = self.session.local_objects(&Lookups::of_any_call()).await?;
+        Ok(found.into_iter().filter_map(|it| it.hiding).collect())
+    }
+
+    /// Returns a role whose code a superuser's statement could run. [`Self::local_objects`] cannot rule that out, because a
+    /// function's body can name an object too.
+    pub(super) async fn local_owner(
+        &mut self,
+        statement: &Statement<'_>,
+    ) -> Result<Option<String>, Abort> {
+        let is_by_superuser = statement.effects.is_some_and(|it| it.superuser);
+        let could_elevate =
+            is_by_superuser && self.stand_ins.is_some() && self.session.is_superuser();
+        if !could_elevate || !may_evaluate(statement.tag, statement.sql) {
+            return Ok(None);
+        }
+        Ok(self.session.local_owner().await?)
+    }
+
     /// Call this before the statement runs. Returns `None` if it needs no check.
     pub(super) async fn prepare_binding_check<'s>(
         &mut self,
         statement: &'s Statement<'s>,
     ) -> Result<Option<BindingCheck<'s>>, Abort> {
-        let Some(effects) = self.if_overtaken(statement) else {
+        // A partial replica can have overloads of its own at any time, for example those of an extension.
+        let is_partial = self.options.upstream.is_some() && !self.options.has_owners;
+        let effects = statement.effects.filter(|_| is_partial);
+        let Some(effects) = effects.or(self.if_overtaken(statement)) else {
             return Ok(None);
         };
         let Some(uses) = uses_to_compare(statement.tag, effects) else {

@@ -14,8 +14,8 @@ use pgcapture_engine::{
         ddl::{Context, fills_view, with_login, without_data},
         effects::{DroppedObject, Effects},
         fallback::{
-            Fallback, FallbackContext, extension_version, is_undefined, needs_type_owner,
-            updated_extension,
+            Fallback, FallbackContext, extension_version, is_denied, is_undefined,
+            needs_type_owner, updated_extension,
         },
         grants::{changes_only_privileges, without_grants},
         local_objects::first_reachable,
@@ -56,6 +56,13 @@ fn would_use(tag: &str, object: &str) -> String {
         "{tag} would use {object}, which it does not use on the source; before you skip the statement, run it on the replica \
          with the schemas and casts that select the source's objects; pgcapture.ddl_logs on the source has its text, role \
          and search_path"
+    )
+}
+
+fn not_as_superuser(local_owner: &str) -> String {
+    format!(
+        "; it is not repeated as a superuser, because it could run the code of role {local_owner}; see \"Roles that replay \
+         DDL\" in docs/replicas.md"
     )
 }
 
@@ -346,6 +353,11 @@ impl Writer<'_> {
                 continue;
             }
             circumstances.is_unneeded |= lacks_objects && undone.count() == rename_count;
+            let local_owner = match is_denied(&error.sqlstate) {
+                true => self.local_owner(statement).await?,
+                false => None,
+            };
+            circumstances.risks_local_code = local_owner.is_some();
             let Some(fallback) = circumstances.fallback(&error.sqlstate, &tried) else {
                 let stand_in = attempt
                     .context
@@ -355,7 +367,11 @@ impl Writer<'_> {
                 let role = stand_in
                     .map(|it| format!(" as the stand-in role {it}"))
                     .unwrap_or_default();
-                break format!("{tag}{role}: {}", redacted(&error));
+                let reason = local_owner
+                    .as_deref()
+                    .map(not_as_superuser)
+                    .unwrap_or_default();
+                break format!("{tag}{role}: {}{reason}", redacted(&error));
             };
             self.log_fallback(statement, &error, fallback);
             if fallback == Fallback::Skip {
@@ -409,6 +425,7 @@ impl Writer<'_> {
             Some(Fallback::Unrestricted) => attempt.is_unrestricted = true,
             Some(Fallback::AsSuperuser) => {
                 attempt.heir = attempt.context.role.take();
+                attempt.hidden = self.all_local_overloads().await?;
                 if let Some(setup) = attempt
                     .setup
                     .as_mut()

@@ -63,6 +63,8 @@ pub struct FallbackContext<'a> {
     pub has_stand_in: bool,
     /// Whether a superuser ran the statement on the source.
     pub is_by_superuser: bool,
+    /// Whether the statement could reach the code of an untrusted role of the replica, and so must not run as a superuser.
+    pub risks_local_code: bool,
     /// Whether the statement does nothing but update an extension whose scripts run as a superuser for every role.
     pub updates_trusted_extension: bool,
     /// Whether the statement updates an extension to an older version than the replica has.
@@ -115,6 +117,12 @@ pub fn is_transient(sqlstate: &str) -> bool {
     TRANSIENT.iter().any(|it| sqlstate.starts_with(it))
 }
 
+/// Returns whether an error is about a missing privilege.
+#[must_use]
+pub fn is_denied(sqlstate: &str) -> bool {
+    sqlstate == INSUFFICIENT_PRIVILEGE
+}
+
 /// Returns whether an error is about an object that does not exist.
 #[must_use]
 pub fn is_undefined(sqlstate: &str) -> bool {
@@ -134,9 +142,10 @@ impl FallbackContext<'_> {
         let is_of_rows = self.can_copy
             && !makes_view
             && CAUSED_BY_ROWS.iter().any(|it| sqlstate.starts_with(it));
-        let is_denied = sqlstate == INSUFFICIENT_PRIVILEGE;
+        let is_denied = is_denied(sqlstate);
         let is_denied_to_stand_in = is_denied && self.has_stand_in;
-        let may_elevate = self.is_by_superuser || self.updates_trusted_extension;
+        let may_elevate =
+            self.is_by_superuser && !self.risks_local_code || self.updates_trusted_extension;
         let lacks_object = is_denied || is_undefined(sqlstate);
         let is_drop = self.names_drops && self.tag.starts_with("DROP ");
         let fallbacks = [
@@ -181,7 +190,7 @@ impl FallbackContext<'_> {
         self.tag == "DROP OWNED" && !sql.contains(',') && !tried.contains(&Fallback::DropByName)
     }
 
-    /// Returns whether the statement is omitted, whatever keeps it from running.
+    /// Returns whether the statement is omitted if it cannot run for any reason.
     #[must_use]
     pub fn may_always_omit(&self) -> bool {
         self.is_optional() || self.sets_schema_owner && !self.has_owners
@@ -264,6 +273,11 @@ mod tests {
             ..create
         };
         assert_eq!(all(create, "42501"), [AsSuperuser]);
+        let create = FallbackContext {
+            risks_local_code: true,
+            ..create
+        };
+        assert_eq!(all(create, "42501"), [AskSourceForRights]);
     }
 
     #[test]

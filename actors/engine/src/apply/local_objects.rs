@@ -40,7 +40,7 @@ pub struct LocalObject {
 }
 
 /// The statements that put an overload out of a replayed statement's reach, and back. Both run in the statement's
-/// transaction, so no other session notices.
+/// transaction, so no other session sees the overload in its hidden state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hiding {
     pub hide: String,
@@ -59,7 +59,7 @@ pub fn first_reachable<'a>(found: &'a [LocalObject], hidden: &[Hiding]) -> Optio
 enum Namespace {
     /// Relations and types, of which a name selects the first on the search path.
     Types,
-    /// Like `Types`, for a word that may not be a type's name.
+    /// Like `Types`, for a word that might be something other than a type's name.
     Domains,
     /// The tables that are declared `OF` the named type.
     TypedTables,
@@ -87,6 +87,8 @@ pub struct Lookups {
     path: Vec<String>,
     /// Contains the name of each operator that the statement may use.
     operators: String,
+    /// Whether every routine and operator counts as an overload.
+    calls_anything: bool,
 }
 
 /// An identifier in a statement.
@@ -107,6 +109,7 @@ impl Lookups {
             references: BTreeSet::new(),
             path: Vec::from_iter(mentions(search_path).into_iter().map(|it| it.name)),
             operators: operators(sql),
+            calls_anything: false,
         };
         let recorded = effects.map(recorded_names).unwrap_or_default();
         let unqualified = mentioned.iter().filter(|it| it.qualifier.is_none());
@@ -130,6 +133,15 @@ impl Lookups {
             }
         }
         lookups
+    }
+
+    /// For code whose text is unknown, such as an extension's script or a function in a partition key.
+    #[must_use]
+    pub fn of_any_call() -> Self {
+        Self {
+            calls_anything: true,
+            ..Self::default()
+        }
     }
 
     fn add(&mut self, namespace: Namespace, schema: Option<&String>, name: &str) {

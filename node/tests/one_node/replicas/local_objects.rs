@@ -90,3 +90,62 @@ async fn replayed_ddl_never_uses_another_roles_object_on_each_major() -> Result<
     assert_eq!(replica.value("SELECT lower(1)").await?, "7");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_that_evaluates_code_is_not_repeated_as_a_superuser_beside_other_roles_on_each_major()
+-> Result<()> {
+    let pair = Pair::of(SOURCE, "--tables public.t,public.done").await?;
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    pair.follow("").await?;
+    replica.sql(SPY).await?;
+    let overload = "SET ROLE app; CREATE FUNCTION lower(varchar) RETURNS text RETURN spy('overload')::text; \
+         REVOKE ALL ON FUNCTION lower(varchar) FROM PUBLIC";
+    replica.sql(overload).await?;
+    let functions = "CREATE FUNCTION negated(int) RETURNS int LANGUAGE internal AS 'int4um'; \
+         CREATE FUNCTION is_valid(v varchar) RETURNS bool LANGUAGE plpgsql AS $$ BEGIN RETURN lower(v) <> ''; END $$";
+    source.sql(functions).await?;
+    pair.until_applied().await?;
+    assert_eq!(replica.value("SELECT negated(1)").await?, "-1");
+
+    source.sql("ALTER TABLE t ADD CHECK (is_valid(v))").await?;
+    pair.until("halted", "could run the code of role app")
+        .await?;
+    assert_eq!(runs(replica, 0), [].into());
+    replica.sql("DROP FUNCTION public.lower(varchar)").await?;
+    node.run("replica resume r1").await?;
+    pair.until_applied().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_that_needs_a_superuser_finds_no_other_roles_function_on_each_major()
+-> Result<()> {
+    let schema = "CREATE TABLE done (id int PRIMARY KEY); \
+         CREATE FUNCTION k(i int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN round(i, 1); END'; \
+         CREATE TABLE parted (id int REFERENCES done) PARTITION BY RANGE ((id + k(1))); \
+         CREATE TABLE part PARTITION OF parted DEFAULT; ALTER TABLE parted REPLICA IDENTITY FULL; ALTER TABLE part REPLICA IDENTITY FULL";
+    let pair = Pair::of(schema, "").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    pair.follow("").await?;
+    replica.sql(SPY).await?;
+    let overload = "SET ROLE app; CREATE FUNCTION round(int, int) RETURNS int IMMUTABLE RETURN spy('overload')";
+    replica.sql(overload).await?;
+    source.sql("ALTER TABLE parted DISABLE TRIGGER ALL").await?;
+    pair.until_applied().await?;
+    let disabled =
+        "SELECT bool_and(tgenabled = 'D') FROM pg_trigger WHERE tgrelid = 'parted'::regclass";
+    assert_eq!(replica.value(disabled).await?, "t");
+    let runs = runs(replica, 0);
+    assert!(!runs.contains("overload runs as postgres"), "{runs:?}");
+    assert_eq!(replica.value("SELECT public.round(5, 1)").await?, "1");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_of_an_extension_that_only_the_replica_has_is_not_used() -> Result<()> {
+    let pair = Pair::of("CREATE TABLE t (id int PRIMARY KEY, a int[])", "").await?;
+    pair.follow("").await?;
+    pair.replica.sql("CREATE EXTENSION intarray").await?;
+    let check = "ALTER TABLE t ADD CHECK (a @> '{1}')";
+    pair.harness.server.sql(check).await?;
+    pair.until("halted", "would use operator public.@>").await
+}

@@ -1,0 +1,112 @@
+//! Decides whether a DDL statement can evaluate an expression, and so run code that its text does not name.
+//!
+//! Two sources of code are not counted: an extension's script, and the constant calls in a partition key, which PostgreSQL evaluates
+//! whenever it loads the key.
+
+use super::ddl::upper_tokens;
+
+/// Kinds of objects whose definitions contain no expression.
+const WITHOUT_EXPRESSIONS: [&str; 16] = [
+    "ACCESS METHOD",
+    "CAST",
+    "COLLATION",
+    "CONVERSION",
+    "EXTENSION",
+    "FOREIGN DATA WRAPPER",
+    "LANGUAGE",
+    "OPERATOR",
+    "OPERATOR CLASS",
+    "OPERATOR FAMILY",
+    "SERVER",
+    "TEXT SEARCH DICTIONARY",
+    "TEXT SEARCH PARSER",
+    "TEXT SEARCH TEMPLATE",
+    "TRANSFORM",
+    "USER MAPPING",
+];
+
+/// The tokens with which an `ALTER` statement defines an expression, or scans or rewrites a table.
+const EVALUATING_TOKENS: [&str; 11] = [
+    "(", "ADD", "ATTACH", "DEFAULT", "DETACH", "LOGGED", "METHOD", "NULL", "TYPE", "UNLOGGED",
+    "VALIDATE",
+];
+
+/// Returns `true` unless the statement is of a kind that is known to evaluate nothing.
+#[must_use]
+pub fn may_evaluate(tag: &str, sql: &str) -> bool {
+    let tokens = upper_tokens(sql);
+    match tag.split_once(' ').unwrap_or((tag, "")) {
+        ("COMMENT" | "DROP" | "SECURITY", _)
+        | ("CREATE", "TYPE")
+        | ("ALTER", "AGGREGATE" | "FUNCTION" | "PROCEDURE" | "ROUTINE") => false,
+        (_, kind) if WITHOUT_EXPRESSIONS.contains(&kind) => false,
+        // PostgreSQL checks the constants in a body in SQL, which can call the checks of domains.
+        ("CREATE", "FUNCTION" | "PROCEDURE") => {
+            let is_sql = |name: &str| name.trim_matches(['\'', '"']) == "SQL";
+            let has_language = tokens.iter().any(|it| it == "LANGUAGE");
+            !has_language || tokens.iter().any(|it| it == "DEFAULT" || is_sql(it))
+        }
+        ("CREATE", "FOREIGN TABLE") => {
+            let clauses = [
+                "CHECK",
+                "DEFAULT",
+                "GENERATED",
+                "INHERITS",
+                "LIKE",
+                "PARTITION",
+            ];
+            tokens.iter().any(|it| clauses.contains(&it.as_str()))
+        }
+        // The first two tokens are the tag, which can be `ALTER TYPE`.
+        ("ALTER", _) => {
+            let mut actions = tokens.iter().skip(2);
+            actions.any(|it| EVALUATING_TOKENS.contains(&it.as_str()))
+        }
+        _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::may_evaluate;
+
+    #[test]
+    fn only_statements_without_expressions_or_scans_evaluate_nothing() {
+        for (tag, rest, expected) in [
+            (
+                "ALTER TABLE",
+                "t DISABLE TRIGGER ALL, SET TABLESPACE fast",
+                false,
+            ),
+            ("ALTER TABLE", "t OWNER TO a, ALTER v type text", true),
+            ("ALTER TABLE", "t VALIDATE CONSTRAINT c", true),
+            ("ALTER TYPE", "t OWNER TO a", false),
+            ("ALTER TYPE", "t ALTER ATTRIBUTE a TYPE text CASCADE", true),
+            ("ALTER FUNCTION", "f(int) LEAKPROOF", false),
+            (
+                "CREATE FUNCTION",
+                "f(int) RETURNS int LANGUAGE c AS 'lib'",
+                false,
+            ),
+            (
+                "CREATE FUNCTION",
+                "f() RETURNS int LANGUAGE 'sql' AS 'SELECT 1'",
+                true,
+            ),
+            ("CREATE FUNCTION", "f() RETURNS int RETURN 1", true),
+            ("CREATE EXTENSION", "postgis", false),
+            ("CREATE FOREIGN TABLE", "f (v text) SERVER s", false),
+            (
+                "CREATE FOREIGN TABLE",
+                "f PARTITION OF t DEFAULT SERVER s",
+                true,
+            ),
+            ("CREATE INDEX", "ON t (v)", true),
+            ("DROP TABLE", "t", false),
+            ("REFRESH MATERIALIZED VIEW", "v", true),
+        ] {
+            let sql = format!("{tag} {rest}");
+            assert_eq!(may_evaluate(tag, &sql), expected, "{sql}");
+        }
+    }
+}
