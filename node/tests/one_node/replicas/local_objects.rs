@@ -1,6 +1,6 @@
 //! Replayed DDL leaves the objects of the replica's other users alone, and runs none of their code.
 
-use pgcapture_harness::Result;
+use pgcapture_harness::{Result, Server};
 
 use super::{
     pair::Pair,
@@ -117,13 +117,16 @@ async fn a_statement_that_evaluates_code_is_not_repeated_as_a_superuser_beside_o
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_statement_that_needs_a_superuser_finds_no_other_roles_function_on_each_major()
--> Result<()> {
+async fn a_statement_that_needs_a_superuser_finds_no_other_roles_function() -> Result<()> {
     let schema = "CREATE TABLE done (id int PRIMARY KEY); \
          CREATE FUNCTION k(i int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN round(i, 1); END'; \
          CREATE TABLE parted (id int REFERENCES done) PARTITION BY RANGE ((id + k(1))); \
          CREATE TABLE part PARTITION OF parted DEFAULT; ALTER TABLE parted REPLICA IDENTITY FULL; ALTER TABLE part REPLICA IDENTITY FULL";
-    let pair = Pair::of(schema, "").await?;
+    // Before PostgreSQL 15, only the partitions have the triggers of a foreign key.
+    let Some(setup) = Server::setup().with_major(15..)? else {
+        return Ok(());
+    };
+    let pair = Pair::on(setup.clone(), setup, schema, "").await?;
     let (source, replica) = (&pair.harness.server, &pair.replica);
     pair.follow("").await?;
     replica.sql(SPY).await?;
