@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use pgcapture_harness::Result;
+use pgcapture_harness::{Result, until};
 
 use super::pair::Pair;
 
@@ -90,14 +90,16 @@ async fn the_check_gives_way_to_a_verification_and_to_ddl_and_names_the_table_it
 
     // The scan would outlast this timeout.
     let lock = "BEGIN; SET LOCAL lock_timeout = '30s'; LOCK slow; COMMIT";
-    let is_new_scan = |pid: &str| format!("{IS_SCANNING} AND pid <> {pid}");
     let mut pid = "0".to_owned();
     while !node.log().contains("PGC-A24") {
-        source
-            .until(&format!("SELECT ({}) > 0", is_new_scan(&pid)), "t")
-            .await?;
-        let newest = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep' ORDER BY backend_start DESC LIMIT 1";
-        pid = source.value(newest).await?;
+        let new_scan = format!(
+            "SELECT max(pid) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND pid <> {pid}"
+        );
+        pid = until("a new scan", async || match source.value(&new_scan).await {
+            Ok(found) if !found.is_empty() => Ok(found),
+            other => Err(format!("{other:?}")),
+        })
+        .await?;
         source.sql(lock).await?;
     }
     let cause = "public.slow: the comparison gave way to a statement on the source";
