@@ -44,7 +44,7 @@ pub fn may_evaluate(tag: &str, sql: &str) -> bool {
         ("CREATE", "FUNCTION" | "PROCEDURE") => {
             let is_sql = |name: &str| name.trim_matches(['\'', '"']) == "SQL";
             let has_language = tokens.iter().any(|it| it == "LANGUAGE");
-            !has_language || tokens.iter().any(|it| it == "DEFAULT" || is_sql(it))
+            !has_language || has_parameter_default(&tokens) || tokens.iter().any(|it| is_sql(it))
         }
         ("CREATE", "FOREIGN TABLE") => {
             let clauses = [
@@ -64,6 +64,19 @@ pub fn may_evaluate(tag: &str, sql: &str) -> bool {
         }
         _ => true,
     }
+}
+
+/// A default starts with `DEFAULT` or `=`. Outside parentheses, these tokens belong to a `SET` clause.
+fn has_parameter_default(tokens: &[String]) -> bool {
+    let mut depth = 0_usize;
+    tokens.iter().any(|token| {
+        match token.as_str() {
+            "(" => depth += 1,
+            ")" => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        depth > 0 && matches!(token.as_str(), "DEFAULT" | "=")
+    })
 }
 
 #[cfg(test)]
@@ -94,6 +107,21 @@ mod tests {
                 true,
             ),
             ("CREATE FUNCTION", "f() RETURNS int RETURN 1", true),
+            (
+                "CREATE FUNCTION",
+                "f(numeric(3), v code='a') RETURNS int LANGUAGE c AS 'lib'",
+                true,
+            ),
+            (
+                "CREATE PROCEDURE",
+                "p(v code DEFAULT 'a') LANGUAGE c AS 'lib'",
+                true,
+            ),
+            (
+                "CREATE PROCEDURE",
+                "p(v code) SET work_mem = DEFAULT LANGUAGE c AS 'lib'",
+                false,
+            ),
             ("CREATE EXTENSION", "postgis", false),
             ("CREATE FOREIGN TABLE", "f (v text) SERVER s", false),
             (
