@@ -31,6 +31,8 @@ mod renames;
 
 mod bindings;
 
+mod local_objects;
+
 mod replay;
 
 mod schema;

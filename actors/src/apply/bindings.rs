@@ -1,13 +1,11 @@
 //! Checks that the names in a replayed statement mean the objects that they meant on the source.
 //!
 //! They could instead mean an object that [a concurrent transaction has created](pgcapture_engine::apply::bindings), or
-//! [one that only the replica has](pgcapture_engine::apply::local_objects).
+//! an overload that only the replica has.
 
 use pgcapture_engine::apply::{
     bindings::{first_wrong, is_overtaken, uses_to_compare},
     effects::Effects,
-    evaluation::may_evaluate,
-    local_objects::{Hiding, LocalObject, Lookups},
 };
 
 use super::{
@@ -49,52 +47,13 @@ impl Writer<'_> {
         Ok(self.session.earlier_object(names).await?)
     }
 
-    /// Returns the local objects that the statement could use. They are a risk only if the session's role is a superuser.
-    pub(super) async fn local_objects(
-        &mut self,
-        statement: &Statement<'_>,
-        path: &str,
-    ) -> Result<Vec<LocalObject>, Abort> {
-        if self.options.has_owners || !self.session.is_superuser() {
-            return Ok(Vec::new());
-        }
-        let lookups = Lookups::of(statement.tag, statement.sql, path, statement.effects);
-        self.flush_and_wait().await?;
-        Ok(self.session.local_objects(&lookups).await?)
-    }
-
-    /// Returns the statements that hide all local routines and operators from a statement that runs as the session's role.
-    pub(super) async fn all_local_overloads(&mut self) -> Result<Vec<Hiding>, Abort> {
-        if !self.session.is_superuser() {
-            return Ok(Vec::new());
-        }
-        let found = self.session.local_objects(&Lookups::of_any_call()).await?;
-        Ok(found.into_iter().filter_map(|it| it.hiding).collect())
-    }
-
-    /// Returns a role whose code a superuser's statement could run. [`Self::local_objects`] cannot rule that out, because a
-    /// function's body can name an object too.
-    pub(super) async fn local_owner(
-        &mut self,
-        statement: &Statement<'_>,
-    ) -> Result<Option<String>, Abort> {
-        let is_by_superuser = statement.effects.is_some_and(|it| it.superuser);
-        let could_elevate =
-            is_by_superuser && self.stand_ins.is_some() && self.session.is_superuser();
-        if !could_elevate || !may_evaluate(statement.tag, statement.sql) {
-            return Ok(None);
-        }
-        Ok(self.session.local_owner().await?)
-    }
-
     /// Call this before the statement runs. Returns `None` if it needs no check.
     pub(super) async fn prepare_binding_check<'s>(
         &mut self,
         statement: &'s Statement<'s>,
     ) -> Result<Option<BindingCheck<'s>>, Abort> {
         // A partial replica can have overloads of its own at any time, for example those of an extension.
-        let is_partial = self.options.upstream.is_some() && !self.options.has_owners;
-        let effects = statement.effects.filter(|_| is_partial);
+        let effects = statement.effects.filter(|_| self.options.is_partial_copy());
         let Some(effects) = effects.or(self.if_overtaken(statement)) else {
             return Ok(None);
         };

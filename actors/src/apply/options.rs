@@ -84,4 +84,9 @@ impl ApplyOptions {
     pub(super) const fn is_full_copy(&self) -> bool {
         self.has_owners && self.upstream.is_some()
     }
+
+    /// Returns whether the target was copied from the source with only the objects that its tables need.
+    pub(super) const fn is_partial_copy(&self) -> bool {
+        !self.has_owners && self.upstream.is_some()
+    }
 }

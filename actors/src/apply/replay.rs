@@ -18,7 +18,7 @@ use pgcapture_engine::{
             needs_type_owner, updated_extension,
         },
         grants::{changes_only_privileges, without_grants},
-        local_objects::first_reachable,
+        local_objects::{first_reachable, to_hide},
         owner_clauses::named_owners,
         partial_schema::{
             is_dispensable, may_omit, sets_schema_owner, stores_search_path, target_schemas,
@@ -59,10 +59,9 @@ fn would_use(tag: &str, object: &str) -> String {
     )
 }
 
-fn not_as_superuser(local_owner: &str) -> String {
+fn not_as_superuser(risk: &str) -> String {
     format!(
-        "; it is not repeated as a superuser, because it could run the code of role {local_owner}; see \"Roles that replay \
-         DDL\" in docs/replicas.md"
+        "; it is not repeated as a superuser, because {risk}; see \"Roles that replay DDL\" in docs/replicas.md"
     )
 }
 
@@ -247,7 +246,7 @@ impl Writer<'_> {
         let (mut attempt, circumstances) = self.prepare_attempt(statement).await?;
         let path = attempt.context.search_path.clone();
         let local = self.local_objects(statement, &path).await?;
-        attempt.hidden = local.iter().filter_map(|it| it.hiding.clone()).collect();
+        attempt.hidden = to_hide(&local);
         if let Some(object) = first_reachable(&local, &attempt.hidden) {
             return self
                 .reject_local_object(statement, circumstances, &object.description)
@@ -324,6 +323,7 @@ impl Writer<'_> {
         let bindings = self.prepare_binding_check(statement).await?;
         // The objects must be missing both before and after each concurrent rename.
         let mut lacks_objects = true;
+        let mut risk = None;
         let what = loop {
             let error = match self.try_ddl(attempt).await? {
                 Ok(replayed)
@@ -353,11 +353,10 @@ impl Writer<'_> {
                 continue;
             }
             circumstances.is_unneeded |= lacks_objects && undone.count() == rename_count;
-            let local_owner = match is_denied(&error.sqlstate) {
-                true => self.local_owner(statement).await?,
-                false => None,
-            };
-            circumstances.risks_local_code = local_owner.is_some();
+            if circumstances.fallback(&error.sqlstate, &tried) == Some(Fallback::AsSuperuser) {
+                risk = self.elevation_risk(statement).await?;
+                circumstances.risks_local_code = risk.is_some();
+            }
             let Some(fallback) = circumstances.fallback(&error.sqlstate, &tried) else {
                 let stand_in = attempt
                     .context
@@ -367,8 +366,9 @@ impl Writer<'_> {
                 let role = stand_in
                     .map(|it| format!(" as the stand-in role {it}"))
                     .unwrap_or_default();
-                let reason = local_owner
+                let reason = risk
                     .as_deref()
+                    .filter(|_| is_denied(&error.sqlstate))
                     .map(not_as_superuser)
                     .unwrap_or_default();
                 break format!("{tag}{role}: {}{reason}", redacted(&error));
@@ -425,7 +425,7 @@ impl Writer<'_> {
             Some(Fallback::Unrestricted) => attempt.is_unrestricted = true,
             Some(Fallback::AsSuperuser) => {
                 attempt.heir = attempt.context.role.take();
-                attempt.hidden = self.all_local_overloads().await?;
+                attempt.hidden = to_hide(&self.all_local_overloads().await?);
                 if let Some(setup) = attempt
                     .setup
                     .as_mut()
@@ -494,7 +494,7 @@ impl Writer<'_> {
         {
             return Ok(Vec::new());
         }
-        let is_partial = self.options.upstream.is_some() && !self.options.has_owners;
+        let is_partial = self.options.is_partial_copy();
         let sql = match is_partial {
             true => without_grants(sql, author.is_none()),
             false => sql.to_owned(),

@@ -1,6 +1,6 @@
 //! Runs one attempt at a DDL statement inside a savepoint, so that a rejected attempt leaves the transaction usable.
 
-use pgcapture_engine::apply::fallback::is_transient;
+use pgcapture_engine::apply::fallback::{is_transient, is_undefined};
 
 use super::{
     row_by_row::{RELEASE_SAVEPOINT, SAVEPOINT},
@@ -70,8 +70,13 @@ impl Writer<'_> {
             }
         }
         let hidden = self.session.hide(&attempt.hidden).await;
-        if let Err(error) = self.undo_if_rejected(hidden).await? {
-            return Ok(Err(error));
+        match self.undo_if_rejected(hidden).await? {
+            Ok(()) => {}
+            // An overload's owner has just dropped or renamed it. The statement lacks no object, so the applier starts again.
+            Err(error) if is_undefined(&error.sqlstate) => {
+                return Err(PgError::Server(error).into());
+            }
+            Err(error) => return Ok(Err(error)),
         }
         for table in &attempt.marks_stale {
             self.session.mark_stale(table, true).await?;

@@ -28,7 +28,7 @@ pub(super) async fn apply_truncate(
         .filter(|it| it.schema != "pgcapture");
     let mut names =
         Vec::from_iter(relations.map(|Relation { schema, table }| TableName { schema, table }));
-    if writer.options.upstream.is_some() && !writer.options.has_owners {
+    if writer.options.is_partial_copy() {
         writer.flush_and_wait().await?;
         names.extend(writer.session.empty_referencing_tables(&names).await?);
     }

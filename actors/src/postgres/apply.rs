@@ -30,6 +30,8 @@ mod replay;
 
 mod resolution;
 
+mod local_objects;
+
 mod stale;
 
 mod stand_ins;

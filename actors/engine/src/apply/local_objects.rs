@@ -13,6 +13,9 @@ use super::{
     fallback::updated_extension,
 };
 
+/// Maximum number of overloads that are hidden from one statement. Each takes an entry in the server's shared lock table.
+pub const HIDDEN_MAX: usize = 1000;
+
 /// The operators that PostgreSQL looks up by name for one of [`IMPLYING_WORDS`].
 const IMPLIED_OPERATORS: &str = "= <> <= >= !~~*";
 const IMPLYING_WORDS: [&str; 10] = [
@@ -45,6 +48,13 @@ pub struct LocalObject {
 pub struct Hiding {
     pub hide: String,
     pub restore: String,
+}
+
+/// Returns the statements that hide the overloads in `found`. Those beyond [`HIDDEN_MAX`] stay reachable.
+#[must_use]
+pub fn to_hide(found: &[LocalObject]) -> Vec<Hiding> {
+    let overloads = found.iter().filter_map(|it| it.hiding.clone());
+    overloads.take(HIDDEN_MAX).collect()
 }
 
 /// Returns the first of `found` that a statement can reach in spite of `hidden`.
@@ -342,15 +352,26 @@ mod tests {
         assert_eq!(found, [""; 0]);
     }
 
-    #[test]
-    fn an_overload_that_appears_during_the_statement_is_reachable() {
-        let overload = |name: &str| LocalObject {
+    fn overload(name: &str) -> LocalObject {
+        LocalObject {
             description: name.to_owned(),
             hiding: Some(Hiding {
                 hide: name.to_owned(),
                 restore: String::new(),
             }),
-        };
+        }
+    }
+
+    #[test]
+    fn an_overload_beyond_the_limit_is_reachable() {
+        let found = Vec::from_iter((0..=HIDDEN_MAX).map(|it| overload(&it.to_string())));
+        let hidden = to_hide(&found);
+        assert_eq!(first_reachable(&found[..HIDDEN_MAX], &hidden), None);
+        assert_eq!(first_reachable(&found, &hidden), found.last());
+    }
+
+    #[test]
+    fn an_overload_that_appears_during_the_statement_is_reachable() {
         let (early, late) = (overload("early"), overload("late"));
         let hidden = Vec::from_iter(early.hiding.clone());
         let found = [early, late];

@@ -1,12 +1,12 @@
--- Lists the local objects that a statement could use. $1 is the statement's `Lookups` in JSON, and $2 matches the stand-ins.
--- An object is local unless its owner is a superuser or a stand-in, or is exempt from the DDL guard.
+-- Lists the local objects that a statement could use. $2 is the statement's `Lookups` in JSON.
+-- An object is local if its owner is in `untrusted`, which the enclosing query defines.
 WITH path AS (
     SELECT n.oid AS schema_id, coalesce(min(place), 0) AS place FROM pg_namespace AS n
-    LEFT JOIN jsonb_array_elements_text($1::jsonb -> 'path') WITH ORDINALITY AS listed (entry, place) ON nspname = entry::name
+    LEFT JOIN jsonb_array_elements_text($2::jsonb -> 'path') WITH ORDINALITY AS listed (entry, place) ON nspname = entry::name
     WHERE place IS NOT NULL OR nspname = 'pg_catalog' GROUP BY n.oid
 ),
 refs AS (
-    SELECT * FROM jsonb_to_recordset($1::jsonb -> 'references') AS r (namespace text, qualifier name, name name)
+    SELECT * FROM jsonb_to_recordset($2::jsonb -> 'references') AS r (namespace text, qualifier name, name name)
 ),
 named AS (
     SELECT
@@ -49,7 +49,7 @@ found (classid, objid, owner_id, is_overload) AS (
     WHERE namespace = 'others'
     UNION ALL
     SELECT tableoid, oid, oprowner, TRUE FROM pg_operator
-    WHERE oid >= 16384 AND strpos($1::jsonb ->> 'operators', oprname) > 0 AND oprnamespace IN (SELECT schema_id FROM path)
+    WHERE oid >= 16384 AND strpos($2::jsonb ->> 'operators', oprname) > 0 AND oprnamespace IN (SELECT schema_id FROM path)
     UNION ALL
     SELECT classid, objid, owner_id, TRUE FROM (
         SELECT tableoid, oid, proowner, pronamespace FROM pg_proc
@@ -57,18 +57,18 @@ found (classid, objid, owner_id, is_overload) AS (
         SELECT tableoid, oid, oprowner, oprnamespace FROM pg_operator
     ) AS o (classid, objid, owner_id, schema_id)
     INNER JOIN pg_namespace AS n ON n.oid = schema_id
-    WHERE ($1::jsonb ->> 'calls_anything')::boolean AND objid >= 16384 AND nspname !~ '^pg_'
+    WHERE ($2::jsonb ->> 'calls_anything')::boolean AND objid >= 16384 AND nspname !~ '^pg_'
 ),
 local_objects AS (
     SELECT classid, objid, rolname, bool_and(is_overload) AS is_overload FROM found
-    INNER JOIN pg_roles AS r ON r.oid = CASE owner_id
+    INNER JOIN untrusted AS r ON r.oid = CASE owner_id
         WHEN 'pg_database_owner'::regrole THEN (SELECT datdba FROM pg_database WHERE datname = current_database()) ELSE owner_id
     END
-    WHERE NOT rolsuper AND rolname !~ $2
-        AND has_function_privilege(r.oid, to_regprocedure('pgcapture.guard_ddl()'), 'EXECUTE') IS NOT TRUE
     GROUP BY classid, objid, rolname
 )
-SELECT format('%s of role %I', pg_describe_object(classid, objid, 0), rolname) AS description, hiding.hide, hiding.restore
+SELECT
+    hiding.hide, hiding.restore, classid = 'pg_type'::regclass AS is_type,
+    format('%s of role %I', pg_describe_object(classid, objid, 0), rolname) AS description
 FROM local_objects LEFT JOIN LATERAL (
     SELECT
         format('ALTER ROUTINE %s RENAME TO pgcapture_hidden_%s', oid::regprocedure, oid),
@@ -76,12 +76,10 @@ FROM local_objects LEFT JOIN LATERAL (
             pronamespace::regnamespace, oid, oidvectortypes(proargtypes), proname)
     FROM pg_proc WHERE tableoid = classid AND oid = objid
     UNION ALL
-    -- An operator cannot be renamed.
+    -- An operator cannot be renamed. Each gets a schema of its own, because operators from different schemas can be equal.
     SELECT
-        format('ALTER OPERATOR %s SET SCHEMA pgcapture', oid::regoperator),
-        format('ALTER OPERATOR pgcapture.%s (%s, %s) SET SCHEMA %s',
-            oprname, coalesce(nullif(oprleft, 0)::regtype::text, 'NONE'), oprright::regtype, oprnamespace::regnamespace)
+        format('CREATE SCHEMA pgcapture_hidden_%s; ALTER OPERATOR %s SET SCHEMA pgcapture_hidden_%1$s', oid, oid::regoperator),
+        format('ALTER OPERATOR pgcapture_hidden_%s.%s (%s, %s) SET SCHEMA %s; DROP SCHEMA pgcapture_hidden_%1$s',
+            oid, oprname, coalesce(nullif(oprleft, 0)::regtype::text, 'NONE'), oprright::regtype, oprnamespace::regnamespace)
     FROM pg_operator WHERE tableoid = classid AND oid = objid
 ) AS hiding (hide, restore) ON is_overload
--- A table or view is a clearer description than its row type.
-ORDER BY classid = 'pg_type'::regclass, description

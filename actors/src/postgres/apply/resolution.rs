@@ -1,11 +1,7 @@
 //! Checks that the names in a replayed statement mean the same objects as on the source.
 
-use pgcapture_engine::apply::{
-    bindings::Binding,
-    local_objects::{Hiding, LocalObject, Lookups},
-    stand_ins::{GROUP, ROLE_PATTERN},
-};
-use serde_json::{Value, json};
+use pgcapture_engine::apply::bindings::Binding;
+use serde_json::Value;
 
 use super::Session;
 use crate::postgres::{PgError, ddl::NAMED, quote_literal, row::Row};
@@ -19,18 +15,6 @@ const CANDIDATES: &str = "SELECT tableoid, oid, relname FROM pg_class WHERE relk
      UNION ALL SELECT tableoid, oid, typname FROM pg_type UNION ALL SELECT tableoid, oid, proname FROM pg_proc \
      UNION ALL SELECT tableoid, oid, oprname FROM pg_operator UNION ALL SELECT tableoid, oid, opcname FROM pg_opclass \
      UNION ALL SELECT tableoid, oid, collname FROM pg_collation UNION ALL SELECT tableoid, oid, cfgname FROM pg_ts_config";
-
-/// Selects an untrusted role that owns or can create an object with code in this database. `$1` matches the stand-ins.
-const LOCAL_OWNER: &str = "SELECT rolname::text FROM pg_roles r WHERE NOT rolsuper AND rolname !~ '^pg_' AND rolname !~ $1 \
-     AND rolname <> $2 AND has_function_privilege(r.oid, to_regprocedure('pgcapture.guard_ddl()'), 'EXECUTE') IS NOT true \
-     AND ((rolcanlogin OR r.oid IN (SELECT roleid FROM pg_auth_members)) AND (\
-       has_database_privilege(r.oid, current_database(), 'CREATE') \
-       OR EXISTS (SELECT FROM pg_namespace n WHERE nspname !~ '^pg_' AND has_schema_privilege(r.oid, n.oid, 'CREATE'))) \
-      OR EXISTS (SELECT FROM pg_database d WHERE datname = current_database() AND (datdba = r.oid OR EXISTS (\
-       SELECT FROM pg_shdepend WHERE refobjid = r.oid AND deptype = 'o' AND CASE \
-        WHEN dbid = d.oid AND classid = ANY ('{pg_class, pg_type, pg_proc, pg_namespace}'::regclass[]) \
-        THEN coalesce((pg_identify_object(classid, objid, 0)).schema, '') !~ '^pg_temp' END)))) \
-     ORDER BY rolname LIMIT 1";
 
 impl Session {
     /// Returns the schema of each object with this name.
@@ -52,51 +36,6 @@ impl Session {
               WHERE named.kind = s.kind AND object_name = name AND nspname = ANY (earlier) OFFSET 0) found"
         );
         self.connection.query_value(&sql, &[&names]).await
-    }
-
-    /// Returns the local objects that `lookups` could select.
-    pub(crate) async fn local_objects(
-        &mut self,
-        lookups: &Lookups,
-    ) -> Result<Vec<LocalObject>, PgError> {
-        let (sql, lookups) = (
-            include_str!("local_objects.sql"),
-            json!(lookups).to_string(),
-        );
-        let rows = self
-            .connection
-            .query(sql, &[&lookups, &ROLE_PATTERN])
-            .await?;
-        let object = |row: &Row| {
-            let (hide, restore): (Option<String>, Option<String>) =
-                (row.get("hide")?, row.get("restore")?);
-            Ok(LocalObject {
-                description: row.get("description")?,
-                hiding: hide
-                    .zip(restore)
-                    .map(|(hide, restore)| Hiding { hide, restore }),
-            })
-        };
-        rows.iter().map(object).collect()
-    }
-
-    /// Returns a role that has local objects, or could create one at any time.
-    pub(crate) async fn local_owner(&mut self) -> Result<Option<String>, PgError> {
-        let found: Vec<String> = self
-            .connection
-            .query_column(LOCAL_OWNER, &[&ROLE_PATTERN, &GROUP])
-            .await?;
-        Ok(found.into_iter().next())
-    }
-
-    pub(crate) async fn hide(&mut self, overloads: &[Hiding]) -> Result<(), PgError> {
-        self.run_own_ddl(overloads.iter().map(|it| it.hide.clone()).collect())
-            .await
-    }
-
-    pub(crate) async fn restore_hidden(&mut self, overloads: &[Hiding]) -> Result<(), PgError> {
-        self.run_own_ddl(overloads.iter().map(|it| it.restore.clone()).collect())
-            .await
     }
 
     /// Returns the IDs of the subtransactions that have written dependencies so far, for [`Self::unexpected_bindings`].

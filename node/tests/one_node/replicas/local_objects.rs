@@ -144,6 +144,36 @@ async fn a_statement_that_needs_a_superuser_finds_no_other_roles_function() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn equal_operators_are_hidden_and_too_many_functions_halt_a_superusers_statement()
+-> Result<()> {
+    let pair = Pair::of("CREATE TABLE done (id int PRIMARY KEY)", "").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    pair.follow("").await?;
+    let operators = "CREATE ROLE app; CREATE SCHEMA one AUTHORIZATION app; CREATE SCHEMA two AUTHORIZATION app; SET ROLE app; \
+         CREATE OPERATOR one.+ (FUNCTION = textcat, LEFTARG = text, RIGHTARG = text); \
+         CREATE OPERATOR two.+ (FUNCTION = textcat, LEFTARG = text, RIGHTARG = text)";
+    replica.sql(operators).await?;
+    let needs_superuser =
+        |name| format!("CREATE FUNCTION {name}(int) RETURNS int LANGUAGE internal AS 'int4um'");
+    source.sql(&needs_superuser("early")).await?;
+    pair.until_applied().await?;
+    let restored = "SELECT early(1)::text OPERATOR(one.+) 'a' OPERATOR(two.+) 'b' \
+         WHERE NOT EXISTS (SELECT FROM pg_namespace WHERE nspname ~ 'hidden')";
+    assert_eq!(replica.value(restored).await?, "-1ab");
+
+    let functions = "SET ROLE app; DO $$ BEGIN FOR n IN 1..999 LOOP \
+         EXECUTE format('CREATE FUNCTION one.f%s() RETURNS int RETURN 1', n); END LOOP; END $$";
+    replica.sql(functions).await?;
+    source.sql(&needs_superuser("late")).await?;
+    pair.until("halted", "more than 1000 functions").await?;
+    replica.sql("DROP FUNCTION one.f1").await?;
+    pair.harness.node.run("replica resume r1").await?;
+    pair.until_applied().await?;
+    assert_eq!(replica.value("SELECT late(one.f999())").await?, "-1");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_operator_of_an_extension_that_only_the_replica_has_is_not_used() -> Result<()> {
     let pair = Pair::of("CREATE TABLE t (id int PRIMARY KEY, a int[])", "").await?;
     pair.follow("").await?;
