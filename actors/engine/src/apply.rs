@@ -57,6 +57,7 @@ pub mod fallback;
 pub mod bindings;
 pub mod database_name;
 pub mod grants;
+pub(crate) mod identifier;
 pub mod local_objects;
 pub mod owner_clauses;
 pub mod partial_schema;

@@ -14,8 +14,8 @@ use pgcapture_engine::{
         ddl::{Context, fills_view, with_login, without_data},
         effects::{DroppedObject, Effects},
         fallback::{
-            Fallback, FallbackContext, extension_version, is_denied, is_undefined,
-            needs_type_owner, updated_extension,
+            Fallback, FallbackContext, extension_version, is_undefined, needs_type_owner,
+            updated_extension,
         },
         grants::{changes_only_privileges, without_grants},
         local_objects::{first_reachable, to_hide},
@@ -368,7 +368,7 @@ impl Writer<'_> {
                     .unwrap_or_default();
                 let reason = risk
                     .as_deref()
-                    .filter(|_| is_denied(&error.sqlstate))
+                    .filter(|_| circumstances.is_denied(&error.sqlstate))
                     .map(not_as_superuser)
                     .unwrap_or_default();
                 break format!("{tag}{role}: {}{reason}", redacted(&error));

@@ -7,7 +7,7 @@ use pgcapture_engine::apply::{
     effects::{OwnedObject, Privilege},
     schema::unquoted,
     stand_ins::{
-        GROUP, NAME_PATTERN, REPLAY_ROLE, Roles, SUPERUSER_COMMENT, Securable, Setup,
+        GROUP, NAME_PATTERN, REPLAY_ROLE, ROLE_PATTERN, Roles, SUPERUSER_COMMENT, Securable, Setup,
         owner_changes, privilege_changes, stand_in,
     },
 };
@@ -20,6 +20,7 @@ use super::{
 };
 
 const PREPARE: &str = include_str!("stand_ins/prepare.sql");
+const SHARED_SCHEMA: &str = include_str!("stand_ins/shared_schema.sql");
 const OBSTACLE: &str = include_str!("stand_ins/obstacle.sql");
 
 /// Selects the OIDs of the stand-ins. `$1` is [`NAME_PATTERN`].
@@ -53,6 +54,12 @@ pub(super) fn record_handover_sql(id: &str) -> String {
     format!("INSERT INTO pgcapture.handovers VALUES ({id}) ON CONFLICT DO NOTHING")
 }
 
+/// Returns the SQL condition that stand-ins may get privileges on the schema `n`.
+fn is_shared_schema_sql() -> String {
+    let query = SHARED_SCHEMA.replace("/* roles */", &format!("{ROLE_PATTERN}|^{GROUP}$"));
+    format!("EXISTS (\n{query})")
+}
+
 /// Returns the statement that creates the roles and schemas of `setup`.
 pub(super) fn prepare_sql(setup: &Setup) -> String {
     let setup = json!({
@@ -63,7 +70,9 @@ pub(super) fn prepare_sql(setup: &Setup) -> String {
         "used_schemas": setup.used_schemas,
         "new_schemas": setup.new_schemas,
     });
-    let block = PREPARE.replace("/* setup */", &quote_literal(&setup.to_string()));
+    let block = PREPARE
+        .replace("/* is shared */", &is_shared_schema_sql())
+        .replace("/* setup */", &quote_literal(&setup.to_string()));
     format!("DO {}", quote_literal(&block))
 }
 
@@ -190,13 +199,15 @@ pub(super) async fn securables(
         Some(_) => "name = ANY ($3::name[])",
         None => "$3::name[] = '{}'",
     };
+    let is_shared = is_shared_schema_sql();
     let sql = format!(
         "SELECT kind, {IDENTITY} AS identity, (pg_identify_object(classid, objid, 0)).identity AS sql_name, \
           pg_get_userbyid(owner_id) AS owner, privileges, coalesce(roles, '{{}}') AS roles, coalesce(held, '{{}}') AS held \
          FROM (\n{SECURABLES}\n) s, LATERAL (\
           SELECT array_agg(pg_get_userbyid(grantee)::text), array_agg(privilege_type) FROM aclexplode(nullif(acl, '{{}}')) \
           WHERE grantee <> owner_id AND grantee IN ({STAND_INS}) AND privilege_type = ANY (privileges)) g (roles, held) \
-         WHERE {filter} AND pg_has_role(owner_id, 'USAGE') AND (kind IN ('SCHEMA', 'DATABASE') \
+         WHERE {filter} AND pg_has_role(owner_id, 'USAGE') AND (kind = 'DATABASE' \
+          OR kind = 'SCHEMA' AND EXISTS (SELECT FROM pg_namespace n WHERE n.oid = s.objid AND {is_shared}) \
           OR (owner_id IN ({STAND_INS}) OR pg_get_userbyid(owner_id) = $2::name OR is_common) AND CASE kind \
            WHEN 'LANGUAGE' THEN NOT has_language_privilege('public', objid, 'USAGE') \
            WHEN 'ROUTINE' THEN NOT has_function_privilege('public', objid, 'EXECUTE') \

@@ -13,6 +13,7 @@ const UNDEFINED: [&str; 4] = ["42P01", "42883", "3F000", "42704"];
 const FEATURE_NOT_SUPPORTED: &str = "0A000";
 const INVALID_PARAMETER_VALUE: &str = "22023";
 const FOREIGN_KEY_VIOLATION: &str = "23503";
+const INVALID_FUNCTION_DEFINITION: &str = "42P13";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 /// An alternative way to reach the outcome that a statement had on the source. Each is tried once.
@@ -117,12 +118,6 @@ pub fn is_transient(sqlstate: &str) -> bool {
     TRANSIENT.iter().any(|it| sqlstate.starts_with(it))
 }
 
-/// Returns whether an error is about a missing privilege.
-#[must_use]
-pub fn is_denied(sqlstate: &str) -> bool {
-    sqlstate == INSUFFICIENT_PRIVILEGE
-}
-
 /// Returns whether an error is about an object that does not exist.
 #[must_use]
 pub fn is_undefined(sqlstate: &str) -> bool {
@@ -142,7 +137,7 @@ impl FallbackContext<'_> {
         let is_of_rows = self.can_copy
             && !makes_view
             && CAUSED_BY_ROWS.iter().any(|it| sqlstate.starts_with(it));
-        let is_denied = is_denied(sqlstate);
+        let is_denied = self.is_denied(sqlstate);
         let is_denied_to_stand_in = is_denied && self.has_stand_in;
         let may_elevate =
             self.is_by_superuser && !self.risks_local_code || self.updates_trusted_extension;
@@ -180,6 +175,14 @@ impl FallbackContext<'_> {
         possible
             .find(|(fallback, _)| !tried.contains(fallback))
             .map(|(fallback, _)| fallback)
+    }
+
+    /// Returns whether an error can mean a missing privilege.
+    #[must_use]
+    pub fn is_denied(&self, sqlstate: &str) -> bool {
+        // Only a superuser may give an aggregate the state type `internal`.
+        sqlstate == INSUFFICIENT_PRIVILEGE
+            || self.tag == "CREATE AGGREGATE" && sqlstate == INVALID_FUNCTION_DEFINITION
     }
 
     /// Returns whether [`Fallback::DropByName`] must replace a statement that has dropped the applier's

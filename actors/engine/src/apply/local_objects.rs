@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::{
-    ddl::{Kind, Token, Tokens, identifier, upper_tokens},
+    ddl::{Kind, Tokens, upper_tokens},
     effects::Effects,
     fallback::updated_extension,
+    identifier::identifier,
 };
 
 /// Maximum number of overloads that are hidden from one statement. Each takes an entry in the server's shared lock table.
@@ -78,6 +79,10 @@ enum Namespace {
     /// The routines that a call could select instead of the source's. They are [hidden](LocalObject::hiding).
     Overloads,
     Schemas,
+    /// All relations in the named schema.
+    SchemaRelations,
+    /// All routines in the named schema.
+    SchemaRoutines,
     /// The kinds of objects in [`OTHER_KINDS`].
     Others,
 }
@@ -137,8 +142,9 @@ impl Lookups {
         }
         // Updating an extension removes nothing that its owner needs, and the replicated tables may use it too.
         let target = unrecorded_target(tag).filter(|_| updated_extension(tag, sql).is_none());
+        let targets = target_namespaces(tag, sql);
         for mention in &mentioned {
-            for namespace in target.into_iter().chain(mention.namespaces(tag)) {
+            for namespace in target.into_iter().chain(mention.namespaces(targets)) {
                 lookups.add(namespace, mention.qualifier.as_ref(), &mention.name);
             }
         }
@@ -164,32 +170,50 @@ impl Lookups {
 }
 
 impl Mention {
-    /// Returns where PostgreSQL may look this name up, judging by the tokens around it.
-    fn namespaces(&self, tag: &str) -> Vec<Namespace> {
+    /// Returns where PostgreSQL may look this name up, judging by the tokens around it. `targets` is the result of
+    /// [`target_namespaces`].
+    fn namespaces(&self, targets: &[Namespace]) -> Vec<Namespace> {
         let (before, next) = (
             self.before.each_ref().map(String::as_str),
             self.next.as_str(),
         );
-        // The source records no objects for these statements.
-        let is_target = matches!(tag, "COMMENT" | "REVOKE" | "SECURITY LABEL")
-            && matches!(next, "(" | "," | "FROM" | "IS");
         let conditions = [
             (
                 Namespace::Types,
-                is_target || self.qualifier.is_some() || before == [":", ":"],
+                self.qualifier.is_some() || before == [":", ":"],
             ),
             (
                 Namespace::Domains,
                 matches!(before, [_, "AS"]) || next.starts_with(['(', '\'']),
             ),
-            (Namespace::Routines, is_target),
             // `(value).name` is another way to write `name(value)`.
             (Namespace::Overloads, next == "(" || before == [")", "."]),
         ];
+        let is_target = matches!(next, "(" | "," | "FROM" | "IS");
         conditions
             .into_iter()
+            .chain(targets.iter().map(|it| (*it, is_target)))
             .filter_map(|(namespace, applies)| applies.then_some(namespace))
             .collect()
+    }
+}
+
+/// Returns the kinds of objects that the names after `ON` can be. The source records no objects for these statements.
+fn target_namespaces(tag: &str, sql: &str) -> &'static [Namespace] {
+    if !matches!(tag, "COMMENT" | "REVOKE" | "SECURITY LABEL") {
+        return &[];
+    }
+    let tokens = upper_tokens(sql);
+    let clause = tokens
+        .iter()
+        .map(String::as_str)
+        .skip_while(|it| *it != "ON");
+    match Vec::from_iter(clause).as_slice() {
+        [_, "ALL", "TABLES" | "SEQUENCES", ..] => &[Namespace::SchemaRelations],
+        [_, "ALL", ..] => &[Namespace::SchemaRoutines],
+        // A table can have the name `schema`.
+        [_, "SCHEMA", next, ..] if !matches!(*next, "." | "," | "FROM") => &[Namespace::Schemas],
+        _ => &[Namespace::Types, Namespace::Routines],
     }
 }
 
@@ -240,31 +264,47 @@ fn recorded_names(effects: &Effects) -> Vec<(Namespace, String, String)> {
     names
 }
 
-fn mentions(sql: &str) -> Vec<Mention> {
+/// An identifier, which can span several tokens, or any other token.
+struct Term {
+    name: Option<String>,
+    /// The first token, in upper case.
+    text: String,
+}
+
+fn terms(sql: &str) -> Vec<Term> {
     let tokens = Vec::from_iter(Tokens(sql).filter(|it| it.kind != Kind::Space));
-    let name = |token: &Token<'_>| {
-        (token.kind == Kind::Word || token.text.starts_with('"')).then(|| identifier(token.text))
-    };
+    let (mut rest, mut terms) = (tokens.as_slice(), Vec::new());
+    while let [first, after @ ..] = rest {
+        let name = identifier(&mut rest).filter(|it| !it.is_empty());
+        if name.is_none() {
+            rest = after;
+        }
+        let text = first.text.to_ascii_uppercase();
+        terms.push(Term { name, text });
+    }
+    terms
+}
+
+fn mentions(sql: &str) -> Vec<Mention> {
+    let terms = terms(sql);
     let upper = |at: Option<usize>| {
-        let token = at.and_then(|at| tokens.get(at));
-        token
-            .map(|it| it.text.to_ascii_uppercase())
-            .unwrap_or_default()
+        let term = at.and_then(|at| terms.get(at));
+        term.map(|it| it.text.clone()).unwrap_or_default()
     };
-    let mention = |(at, token): (usize, _)| {
-        let qualifier = match at.checked_sub(2).and_then(|start| tokens.get(start..at)) {
-            Some([schema, dot]) if dot.text == "." => name(schema),
+    let mention = |(at, term): (usize, &Term)| {
+        let qualifier = match at.checked_sub(2).and_then(|start| terms.get(start..at)) {
+            Some([schema, dot]) if dot.text == "." => schema.name.clone(),
             _ => None,
         };
         let skipped = if qualifier.is_some() { 2 } else { 0 };
         Some(Mention {
-            name: name(token)?,
+            name: term.name.clone()?,
             qualifier,
             before: [2, 1].map(|distance| upper(at.checked_sub(skipped + distance))),
             next: upper(Some(at + 1)),
         })
     };
-    tokens.iter().enumerate().filter_map(mention).collect()
+    terms.iter().enumerate().filter_map(mention).collect()
 }
 
 /// Returns the statement's operator characters, with a space for every other token, and the operators that its keywords imply.
@@ -329,6 +369,15 @@ mod tests {
     }
 
     #[test]
+    fn a_name_is_found_in_every_spelling() {
+        let sql = r#"U&"\006Cower"(v), u&"!0073" UESCAPE '!'."a""b", "column" "f"(1), \ u"#;
+        let found = references("ALTER TABLE", sql, json!({}));
+        for expected in ["Overloads *.lower", "Types s.a\"b", "Overloads *.f"] {
+            assert!(found.contains(&expected.to_owned()), "{found:?}");
+        }
+    }
+
+    #[test]
     fn a_dropped_column_counts_as_its_table() {
         let effects = json!({"dropped": [["etl", "log", "v"], ["etl"]]});
         let found = references("ALTER TABLE", "", effects);
@@ -342,6 +391,18 @@ mod tests {
     fn a_target_that_the_source_does_not_record_is_found_in_the_text() {
         let found = references("REVOKE", "REVOKE ALL ON log FROM guest", json!({}));
         assert_eq!(found, ["Types *.log", "Routines *.log"]);
+        for (target, expected) in [
+            (
+                "ALL TABLES IN SCHEMA a, b",
+                &["SchemaRelations *.a", "SchemaRelations *.b"][..],
+            ),
+            ("ALL ROUTINES IN SCHEMA a", &["SchemaRoutines *.a"]),
+            ("SCHEMA a", &["Schemas *.a"]),
+            ("schema", &["Types *.schema", "Routines *.schema"]),
+        ] {
+            let sql = format!("REVOKE ALL ON {target} FROM guest");
+            assert_eq!(references("REVOKE", &sql, json!({})), expected);
+        }
         let found = references("DROP EXTENSION", "DROP EXTENSION citext", json!({}));
         assert!(found.contains(&"Others *.citext".to_owned()), "{found:?}");
         let found = references(

@@ -43,6 +43,13 @@ found (classid, objid, owner_id, is_overload) AS (
     UNION ALL
     SELECT n.tableoid, n.oid, nspowner, FALSE FROM refs INNER JOIN pg_namespace AS n ON nspname = name WHERE namespace = 'schemas'
     UNION ALL
+    SELECT classid, objid, owner_id, FALSE FROM refs INNER JOIN pg_namespace AS n ON nspname = name, LATERAL (
+        SELECT tableoid, oid, relowner FROM pg_class WHERE namespace = 'schema_relations' AND relnamespace = n.oid
+        UNION ALL
+        SELECT tableoid, oid, proowner FROM pg_proc WHERE namespace = 'schema_routines' AND pronamespace = n.oid
+        OFFSET 0
+    ) AS o (classid, objid, owner_id)
+    UNION ALL
     SELECT e.tableoid, e.oid, extowner, FALSE FROM refs INNER JOIN pg_extension AS e ON extname = name WHERE namespace = 'others'
     UNION ALL
     SELECT s.tableoid, s.oid, srvowner, FALSE FROM refs INNER JOIN pg_foreign_server AS s ON srvname = name
@@ -79,7 +86,11 @@ FROM local_objects LEFT JOIN LATERAL (
     -- An operator cannot be renamed. Each gets a schema of its own, because operators from different schemas can be equal.
     SELECT
         format('CREATE SCHEMA pgcapture_hidden_%s; ALTER OPERATOR %s SET SCHEMA pgcapture_hidden_%1$s', oid, oid::regoperator),
-        format('ALTER OPERATOR pgcapture_hidden_%s.%s (%s, %s) SET SCHEMA %s; DROP SCHEMA pgcapture_hidden_%1$s',
-            oid, oprname, coalesce(nullif(oprleft, 0)::regtype::text, 'NONE'), oprright::regtype, oprnamespace::regnamespace)
+        -- If the statement has created an equal operator, PostgreSQL's own error names only an index of the catalog.
+        format('DO %L', format(
+            'BEGIN ALTER OPERATOR pgcapture_hidden_%s.%s (%s, %s) SET SCHEMA %s; DROP SCHEMA pgcapture_hidden_%1$s; '
+            || 'EXCEPTION WHEN unique_violation THEN RAISE duplicate_function USING MESSAGE = %6$L; END',
+            oid, oprname, coalesce(nullif(oprleft, 0)::regtype::text, 'NONE'), oprright::regtype, oprnamespace::regnamespace,
+            format('operator %s of role %I already exists', oid::regoperator, rolname)))
     FROM pg_operator WHERE tableoid = classid AND oid = objid
 ) AS hiding (hide, restore) ON is_overload

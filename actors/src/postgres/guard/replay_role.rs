@@ -53,7 +53,7 @@ pub(in crate::postgres) async fn transfer_ownership_sql(
            FROM pg_namespace n, unnest('{{USAGE, CREATE}}'::text[]) privilege \
            WHERE nspname !~ '^pg_' AND nspname <> 'pgcapture' AND pg_has_role(nspowner, 'USAGE') AND (nspname = 'public' \
             OR (n.tableoid, n.oid) IN (TABLE needed) \
-            OR privilege = 'USAGE' AND n.oid IN (SELECT extnamespace FROM pg_extension)) \
+            OR privilege = 'USAGE' AND n.oid IN (SELECT extnamespace FROM pg_extension WHERE pg_get_userbyid(extowner) !~ '{NAME_PATTERN}')) \
            AND NOT EXISTS (SELECT FROM stand_in s WHERE has_schema_privilege(s.oid, n.oid, privilege)) \
           UNION ALL SELECT 3, format('ALTER %s %s OWNER TO {REPLAY_ROLE}', keyword, i.identity) \
            FROM (\n{OWNED}\n) o, pg_identify_object(classid, objid, 0) i \

@@ -1,4 +1,5 @@
--- The body of a DO block that creates stand-ins and schemas. The caller inserts a JSON object with their names.
+-- The body of a DO block that creates stand-ins and schemas. The caller inserts a JSON object with their names, and
+-- the condition in shared_schema.sql.
 DECLARE
     setup constant jsonb := /* setup */;
     all_stand_ins constant text := setup ->> 'group';
@@ -37,7 +38,7 @@ BEGIN
     FOR schema_name IN SELECT nspname FROM pg_namespace n
         WHERE nspname !~ '^(pg_|pgcapture$)' AND NOT has_schema_privilege(all_stand_ins, n.oid, 'USAGE')
         AND pg_has_role(nspowner, 'USAGE') AND (
-            setup -> 'used_schemas' ? nspname OR n.oid IN (SELECT extnamespace FROM pg_extension)
+            (setup -> 'used_schemas' ? nspname OR n.oid IN (SELECT extnamespace FROM pg_extension)) AND /* is shared */
             OR pg_get_userbyid(nspowner) ~ (setup ->> 'name_pattern')
             OR has_schema_privilege(to_regrole(setup ->> 'replay_role'), n.oid, 'USAGE'))
     LOOP

@@ -18,9 +18,11 @@ const LOCAL: &str = "GRANT CREATE ON DATABASE postgres TO app; SET ROLE app; \
      CREATE FUNCTION lower(varchar) RETURNS text IMMUTABLE RETURN spy('overload')::text; \
      CREATE FUNCTION same(varchar, varchar) RETURNS bool IMMUTABLE RETURN spy('operator') > 0; \
      CREATE OPERATOR = (FUNCTION = same, LEFTARG = varchar, RIGHTARG = varchar); \
+     CREATE OPERATOR = (FUNCTION = texteq, LEFTARG = text, RIGHTARG = text); \
      CREATE SCHEMA etl CREATE TABLE log (id int) CREATE TABLE old (id int) CREATE TABLE t (id int); INSERT INTO etl.log VALUES (1); \
      ALTER TABLE etl.log ADD CHECK (spy('table') > 0) NOT VALID; CREATE SCHEMA first CREATE TABLE done (id int); \
-     CREATE EXTENSION pg_trgm; CREATE SCHEMA only_here; GRANT ALL ON SCHEMA only_here TO PUBLIC";
+     CREATE EXTENSION pg_trgm; CREATE SCHEMA only_here; GRANT ALL ON SCHEMA only_here TO PUBLIC; \
+     GRANT USAGE ON SCHEMA etl TO pgcapture_stand_ins";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replayed_ddl_never_uses_another_roles_object_on_each_major() -> Result<()> {
@@ -30,6 +32,7 @@ async fn replayed_ddl_never_uses_another_roles_object_on_each_major() -> Result<
     replica.sql(SPY).await?;
     replica.sql(LOCAL).await?;
     let harmless = "ALTER TABLE t ADD email text, ADD log int, ADD CHECK (lower(v) <> ''), ADD CHECK ((v).lower IN ('a')); \
+         ALTER TABLE t ADD CHECK (U&\"\\006Cower\"(v) <> 'b'); \
          COMMENT ON TABLE etl.log IS 'theirs'; SET search_path = only_here, public, etl; CREATE INDEX ON t (log); \
          CREATE TYPE made AS ENUM (); CREATE TYPE pair AS (n int); DROP OPERATOR IF EXISTS = (varchar, varchar)";
     source.sql(harmless).await?;
@@ -49,6 +52,10 @@ async fn replayed_ddl_never_uses_another_roles_object_on_each_major() -> Result<
         (
             "ALTER TYPE pair ALTER ATTRIBUTE n TYPE bigint CASCADE",
             "table public.typed",
+        ),
+        (
+            "CREATE OPERATOR = (FUNCTION = texteq, LEFTARG = text, RIGHTARG = text)",
+            "operator public.=(text,text)",
         ),
         ("DROP EXTENSION pg_trgm", "extension pg_trgm"),
         (
@@ -170,6 +177,70 @@ async fn equal_operators_are_hidden_and_too_many_functions_halt_a_superusers_sta
     pair.harness.node.run("replica resume r1").await?;
     pair.until_applied().await?;
     assert_eq!(replica.value("SELECT late(one.f999())").await?, "-1");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_private_schema_stays_closed_until_it_is_shared_on_each_major() -> Result<()> {
+    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE ROLE author; GRANT CREATE ON DATABASE postgres TO author";
+    let pair = Pair::of(schema, "").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    pair.follow("").await?;
+    replica
+        .sql("CREATE ROLE app; CREATE SCHEMA theirs AUTHORIZATION app; CREATE SCHEMA admins")
+        .await?;
+    let same_names = "SET ROLE author; CREATE SCHEMA IF NOT EXISTS theirs; CREATE SCHEMA IF NOT EXISTS admins; \
+         CREATE EXTENSION citext SCHEMA admins; CREATE TABLE theirs.a (id int PRIMARY KEY); CREATE TABLE admins.b (id int PRIMARY KEY)";
+    source.sql(same_names).await?;
+    for name in ["theirs", "admins"] {
+        pair.until("halted", &format!("permission denied for schema {name}"))
+            .await?;
+        let is_private =
+            format!("SELECT nspacl IS NULL FROM pg_namespace WHERE nspname = '{name}'");
+        assert_eq!(replica.value(&is_private).await?, "t");
+        let share = format!("GRANT USAGE ON SCHEMA {name} TO pgcapture_stand_ins");
+        replica.sql(&share).await?;
+        pair.harness.node.run("replica resume r1").await?;
+    }
+    pair.until_applied().await?;
+    assert_eq!(
+        replica
+            .value("SELECT count(*) FROM theirs.a, admins.b")
+            .await?,
+        "0"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn statements_on_a_whole_schema_leave_another_roles_objects_unchanged() -> Result<()> {
+    let pair = Pair::of(SOURCE, "--tables public.t,public.done").await?;
+    let replica = &pair.replica;
+    pair.follow("").await?;
+    replica.sql(SPY).await?;
+    let grants = "CREATE SCHEMA etl AUTHORIZATION app; GRANT SELECT ON t TO PUBLIC; SET ROLE app; \
+         GRANT USAGE ON SCHEMA etl TO PUBLIC; CREATE TABLE etl.mine (); GRANT SELECT ON etl.mine TO PUBLIC";
+    replica.sql(grants).await?;
+    let hardening = "REVOKE ALL ON ALL TABLES IN SCHEMA etl FROM PUBLIC; REVOKE ALL ON SCHEMA etl FROM PUBLIC; \
+         REVOKE ALL ON ALL FUNCTIONS IN SCHEMA public FROM PUBLIC; COMMENT ON SCHEMA etl IS 'ours'; \
+         REVOKE ALL ON ALL TABLES IN SCHEMA public FROM PUBLIC";
+    pair.harness.server.sql(hardening).await?;
+    pair.until_applied().await?;
+    let state = "SELECT concat_ws(' ', has_table_privilege('public', 'etl.mine', 'SELECT'), \
+         has_schema_privilege('public', 'etl', 'USAGE'), has_function_privilege('public', 'spy(text)', 'EXECUTE'), \
+         obj_description('etl'::regnamespace, 'pg_namespace'), has_table_privilege('public', 't', 'SELECT'))";
+    assert_eq!(replica.value(state).await?, "t t t f");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_aggregate_with_an_internal_state_is_created_as_a_superuser() -> Result<()> {
+    let pair = Pair::of("CREATE TABLE done (id int PRIMARY KEY)", "").await?;
+    pair.follow("").await?;
+    let aggregate = "CREATE AGGREGATE total(numeric) (SFUNC = numeric_avg_accum, STYPE = internal, FINALFUNC = numeric_sum)";
+    pair.harness.server.sql(aggregate).await?;
+    pair.until_applied().await?;
+    assert_eq!(pair.replica.value("SELECT total(1.5)").await?, "1.5");
     Ok(())
 }
 

@@ -1,14 +1,14 @@
 //! Recognizes the statements that change which rows a table's name stands for, its key, a column's name or an enum's label.
 
-mod identifier;
-
 use std::collections::BTreeSet;
 
 use pgcapture_proto::pgcapture::{Relation, TableSchema};
 
-use self::identifier::identifier;
 use crate::{
-    apply::ddl::{Kind, Token, Tokens},
+    apply::{
+        ddl::{Kind, Token, Tokens},
+        identifier::identifier,
+    },
     dump::TableName,
 };
 

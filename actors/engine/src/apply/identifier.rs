@@ -1,13 +1,13 @@
 //! Reads an identifier of a statement that PostgreSQL has accepted.
 
-use crate::apply::ddl::{Kind, Token};
+use super::ddl::{Kind, Token};
 
 /// PostgreSQL truncates longer names.
 const NAME_BYTES_MAX: usize = 63;
 
 /// Removes an identifier from the start of `rest`, which has no whitespace tokens. Returns the name
 /// as the catalog stores it.
-pub(super) fn identifier(rest: &mut &[Token<'_>]) -> Option<String> {
+pub(crate) fn identifier(rest: &mut &[Token<'_>]) -> Option<String> {
     let mut name = match *rest {
         [prefix, sign, after @ ..] if prefix.text.eq_ignore_ascii_case("u") && sign.text == "&" => {
             *rest = after;
@@ -40,11 +40,15 @@ fn escaped_bytes(rest: &mut &[Token<'_>]) -> String {
 }
 
 fn quoted(rest: &mut &[Token<'_>]) -> Option<String> {
-    let mut parts = vec![unquoted(rest.split_off_first()?)?];
-    // A doubled quote ends one token and starts the next.
-    while let Some(part) = rest.first().and_then(unquoted) {
+    let mut last = rest.split_off_first()?;
+    let mut parts = vec![unquoted(last)?];
+    // A doubled quote ends one token and starts the next. With whitespace between them, the tokens are two names.
+    while let [next, after @ ..] = *rest
+        && last.text.as_bytes().as_ptr_range().end == next.text.as_ptr()
+        && let Some(part) = unquoted(next)
+    {
         parts.push(part);
-        rest.split_off_first();
+        (last, *rest) = (next, after);
     }
     Some(parts.join("\""))
 }
