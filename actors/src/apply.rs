@@ -33,6 +33,8 @@ mod bindings;
 
 mod local_objects;
 
+mod private_schemas;
+
 mod replay;
 
 mod schema;

@@ -265,10 +265,19 @@ impl Writer<'_> {
             return Ok(Vec::new());
         }
         let pending_move = self.before_move(statement.sql).await?;
+        let private_schemas = self.private_schemas_at_risk(statement).await?;
         let tried = self.try_fallbacks(statement, &mut attempt, circumstances, undone);
         let Some(replayed) = tried.await? else {
             return Ok(Vec::new());
         };
+        if let Some(conflict) = self
+            .change_to_private_schema(tag, &private_schemas, &replayed)
+            .await?
+        {
+            self.undo().await?;
+            self.handle_ddl_conflict(at, conflict).await?;
+            return Ok(Vec::new());
+        }
         // The search path may have led to an object that only the replica has.
         if self.concurrent_renames(statement).count() == 0 && self.lacks_objects(statement).await? {
             self.log_omitted(statement, "it would alter another object");

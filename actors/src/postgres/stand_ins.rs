@@ -60,6 +60,15 @@ fn is_shared_schema_sql() -> String {
     format!("EXISTS (\n{query})")
 }
 
+/// Returns the replica's schemas on which stand-ins get no privileges.
+pub(super) async fn private_schemas(replica: &mut Connection) -> Result<Vec<String>, PgError> {
+    let sql = format!(
+        "SELECT nspname::text FROM pg_namespace n WHERE nspname !~ '^(pg_|pgcapture$)' AND NOT {}",
+        is_shared_schema_sql()
+    );
+    replica.query_column(&sql, &[]).await
+}
+
 /// Returns the statement that creates the roles and schemas of `setup`.
 pub(super) fn prepare_sql(setup: &Setup) -> String {
     let setup = json!({

@@ -1,4 +1,4 @@
-//! Reads the facts about a replica's extensions that decide how a failed `ALTER EXTENSION` is handled.
+//! Reads the facts about a replica's extensions that decide how a statement on an extension is handled.
 
 use super::Session;
 use crate::postgres::PgError;
@@ -8,6 +8,16 @@ impl Session {
     pub(crate) async fn is_trusted_extension(&mut self, name: &str) -> Result<bool, PgError> {
         let sql = "SELECT bool_and(trusted AND superuser) IS TRUE FROM pg_available_extension_versions WHERE name = $1::name";
         self.connection.query_value(sql, &[&name]).await
+    }
+
+    /// Returns one of `schemas` that has an extension.
+    pub(crate) async fn schema_with_extension(
+        &mut self,
+        schemas: &[String],
+    ) -> Result<Option<String>, PgError> {
+        let sql = "SELECT min(nspname::text) FROM pg_extension JOIN pg_namespace n ON n.oid = extnamespace \
+             WHERE nspname = ANY ($1::name[])";
+        self.connection.query_value(sql, &[&schemas]).await
     }
 
     /// Returns whether the installed version of an extension is an update of `version`.

@@ -22,8 +22,8 @@ use crate::postgres::{
     quote_ident,
     stand_ins::{
         CREATE_HANDOVERS, STAND_INS, align_owners_sql, align_privileges_sql, obstacle,
-        owned_objects, owners, prepare_sql, record_handover_sql, role_names, securables,
-        transfer_sql,
+        owned_objects, owners, prepare_sql, private_schemas, record_handover_sql, role_names,
+        securables, transfer_sql,
     },
 };
 
@@ -79,6 +79,10 @@ impl Session {
     /// Returns the stand-ins that own an object, and [`REPLAY_ROLE`] if it does.
     pub(crate) async fn owning_stand_ins(&mut self) -> Result<Vec<String>, PgError> {
         owners(&mut self.connection).await
+    }
+
+    pub(crate) async fn private_schemas(&mut self) -> Result<Vec<String>, PgError> {
+        private_schemas(&mut self.connection).await
     }
 
     /// Creates the roles, schemas and grants of `setup`.

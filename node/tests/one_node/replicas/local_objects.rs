@@ -190,11 +190,13 @@ async fn a_private_schema_stays_closed_until_it_is_shared_on_each_major() -> Res
         .sql("CREATE ROLE app; CREATE SCHEMA theirs AUTHORIZATION app; CREATE SCHEMA admins")
         .await?;
     let same_names = "SET ROLE author; CREATE SCHEMA IF NOT EXISTS theirs; CREATE SCHEMA IF NOT EXISTS admins; \
-         CREATE EXTENSION citext SCHEMA admins; CREATE TABLE theirs.a (id int PRIMARY KEY); CREATE TABLE admins.b (id int PRIMARY KEY)";
+         CREATE TABLE theirs.a (id int PRIMARY KEY); CREATE EXTENSION citext SCHEMA admins; CREATE TABLE admins.b (id int PRIMARY KEY)";
     source.sql(same_names).await?;
-    for name in ["theirs", "admins"] {
-        pair.until("halted", &format!("permission denied for schema {name}"))
-            .await?;
+    for (name, cause) in [
+        ("theirs", "permission denied for schema theirs"),
+        ("admins", "would change schema admins, which is private"),
+    ] {
+        pair.until("halted", cause).await?;
         let is_private =
             format!("SELECT nspacl IS NULL FROM pg_namespace WHERE nspname = '{name}'");
         assert_eq!(replica.value(&is_private).await?, "t");
@@ -209,6 +211,24 @@ async fn a_private_schema_stays_closed_until_it_is_shared_on_each_major() -> Res
             .await?,
         "0"
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_sources_drop_spares_a_table_in_a_private_schema() -> Result<()> {
+    let pair = Pair::of(SOURCE, "--tables public.t,public.done").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    pair.follow("").await?;
+    replica
+        .sql("CREATE SCHEMA etl CREATE TABLE log (id int); INSERT INTO etl.log VALUES (1)")
+        .await?;
+    source
+        .sql("DROP TABLE etl.old; SET ROLE author; DROP TABLE etl.log")
+        .await?;
+    pair.until("halted", "etl.log, which is private").await?;
+    pair.harness.node.run("replica skip r1").await?;
+    pair.until_applied().await?;
+    assert_eq!(replica.value("TABLE etl.log").await?, "1");
     Ok(())
 }
 
