@@ -31,6 +31,7 @@ pub const ALL: &[&ErrorCode] = &[
     &ENUM_HASH,
     &OTHER_WRITERS,
     &OPEN_TRANSACTION,
+    &OPENS_SCHEMA,
 ];
 
 pub const NO_TOOLS: ErrorCode = ErrorCode {
@@ -297,4 +298,13 @@ pub const OPEN_TRANSACTION: ErrorCode = ErrorCode {
     text: "During a copy, event triggers keep other roles from changing the copied objects. A transaction that \
            began earlier could still change them, and so make its own code run as a superuser. The copy is retried.",
     next: "end the transaction that the message names",
+};
+
+pub const OPENS_SCHEMA: ErrorCode = ErrorCode {
+    code: "PGC-I29",
+    title: "the source's roles will get access to an existing schema",
+    text: "The initial copy puts objects into a schema that already has other objects. The source's code can then call \
+           each function in it that PUBLIC may execute. If the replica's role owns the schema, the source's DDL can also \
+           rename it.",
+    next: "move the objects that must stay private to another schema, or leave that schema's tables out with --tables",
 };

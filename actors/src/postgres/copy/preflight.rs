@@ -308,12 +308,8 @@ async fn check_replica(
         let text = "the replica's role may not set session_replication_role";
         findings.push(Finding::failed(&apply_codes::NO_PRIVILEGE, text));
     }
-    if !plan.is_whole
-        && let Some(text) = stand_ins::obstacle(replica).await?
-    {
-        findings.push(Finding::warning(&codes::NO_STAND_INS, text));
-    }
     if !plan.is_whole {
+        findings.extend(stand_in_warning(replica, &plan.schemas).await?);
         let found = untrusted_writers(replica, &plan.schemas).await?;
         if !found.is_empty() {
             findings.push(Finding::warning(&codes::OTHER_WRITERS, listed(&found)));
@@ -331,4 +327,20 @@ async fn check_replica(
         None => Finding::passed("no objects with these names exist yet"),
     });
     Ok(())
+}
+
+/// Warns if the replica cannot have stand-ins, or if they would get access to its own objects in `schemas`.
+async fn stand_in_warning(
+    replica: &mut Connection,
+    schemas: &[String],
+) -> Result<Option<Finding>, PgError> {
+    if let Some(text) = stand_ins::obstacle(replica).await? {
+        return Ok(Some(Finding::warning(&codes::NO_STAND_INS, text)));
+    }
+    let mut opened = stand_ins::private_schemas(replica).await?;
+    opened.retain(|it| schemas.contains(it));
+    let sql = "SELECT format('schema %I', nspname) FROM pg_namespace n WHERE nspname = ANY ($1::name[]) AND EXISTS (\
+          SELECT FROM pg_depend WHERE refclassid = n.tableoid AND refobjid = n.oid AND deptype = 'n') ORDER BY 1";
+    let in_use: Vec<String> = replica.query_column(sql, &[&opened]).await?;
+    Ok((!in_use.is_empty()).then(|| Finding::warning(&codes::OPENS_SCHEMA, listed(&in_use))))
 }

@@ -80,9 +80,14 @@ async fn the_checks_name_other_writers_and_unpublished_operations_on_each_major(
     let others = "CREATE ROLE other IN ROLE pgcapture_as_app; CREATE SCHEMA sales AUTHORIZATION other; \
          ALTER ROLE pgcapture_as_app LOGIN";
     pair.replica.sql(others).await?;
-    node.run(&format!(
+    let checks = node.run(&format!(
         "{add} # PGC-I27 … other belongs to pgcapture_as_app … other owns schema sales … pgcapture_as_app can log in"
     ))
-    .await
-    .map(drop)
+    .await?;
+    assert!(!checks.stdout.contains("PGC-I29"), "{}", checks.stdout);
+
+    pair.replica.sql("CREATE TABLE sales.own ()").await?;
+    node.run(&format!("{add} # PGC-I29 … schema sales"))
+        .await
+        .map(drop)
 }
