@@ -62,7 +62,10 @@ async fn follow(
                 if let Some(failure) = halted(&replica) {
                     return Err(failure);
                 }
-                screen.show(&replica);
+                // A new replica has no state until its worker has started.
+                if replica.state != "unknown" || replica.trouble.is_some() {
+                    screen.show(&replica);
+                }
             }
             Err(failure) if failure.exit == 4 => {
                 let text =
