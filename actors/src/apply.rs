@@ -33,7 +33,7 @@ mod bindings;
 
 mod local_objects;
 
-mod private_schemas;
+mod own_objects;
 
 mod replay;
 

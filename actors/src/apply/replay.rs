@@ -34,6 +34,7 @@ use pgcapture_engine::{
 use tracing::{debug, info, warn};
 
 use super::{
+    own_objects::private_schema_conflict,
     renames::Undone,
     row_by_row::redacted,
     statement::{Attempt, Statement, drop_by_name, first_attempt},
@@ -153,7 +154,13 @@ impl Writer<'_> {
             .as_mut()
             .filter(|_| !changes_only_privileges(tag))
         {
-            Box::pin(stand_ins.before_ddl(&mut self.session, tag, statement.effects)).await?;
+            Box::pin(stand_ins.before_ddl(
+                &mut self.session,
+                statement.at.lsn,
+                tag,
+                statement.effects,
+            ))
+            .await?;
             self.refresh_stand_ins().await?;
         }
         // Create no schemas during a concurrent schema rename: one that seems missing may exist under a new name.
@@ -252,6 +259,15 @@ impl Writer<'_> {
                 .reject_local_object(statement, circumstances, &object.description)
                 .await;
         }
+        if let Some(schema) = self.changed_private_schema(statement, &attempt).await? {
+            if circumstances.may_always_omit() {
+                self.log_omitted(statement, &format!("schema {schema} is private"));
+            } else {
+                self.handle_ddl_conflict(at, private_schema_conflict(tag, &schema))
+                    .await?;
+            }
+            return Ok(Vec::new());
+        }
         let conflict = match self.undo_later_renames(statement, &attempt, undone).await? {
             Some(reason) => Some(format!("{tag}: {reason}; {RUN_MANUALLY}")),
             None => self
@@ -265,13 +281,13 @@ impl Writer<'_> {
             return Ok(Vec::new());
         }
         let pending_move = self.before_move(statement.sql).await?;
-        let private_schemas = self.private_schemas_at_risk(statement).await?;
+        let own_objects = self.own_objects_at_risk(statement).await?;
         let tried = self.try_fallbacks(statement, &mut attempt, circumstances, undone);
         let Some(replayed) = tried.await? else {
             return Ok(Vec::new());
         };
         if let Some(conflict) = self
-            .change_to_private_schema(tag, &private_schemas, &replayed)
+            .change_to_own_objects(tag, &own_objects, &replayed)
             .await?
         {
             self.undo().await?;
@@ -511,7 +527,7 @@ impl Writer<'_> {
         let can_change_role = self.options.has_owners || self.stand_ins.is_some();
         let result = match author.filter(|_| can_change_role) {
             Some(author) => {
-                let attempt = self.message_attempt(sql, author, is_partial).await?;
+                let attempt = self.message_attempt(at, sql, author, is_partial).await?;
                 self.try_ddl(&attempt).await?
             }
             None => {
@@ -539,6 +555,7 @@ impl Writer<'_> {
     /// Returns the attempt that runs a message as its author, or with `has_stand_in` as the author's stand-in.
     async fn message_attempt(
         &mut self,
+        at: Checkpoint,
         sql: String,
         author: String,
         has_stand_in: bool,
@@ -556,7 +573,7 @@ impl Writer<'_> {
             });
         }
         if let Some(stand_ins) = &mut self.stand_ins {
-            Box::pin(stand_ins.before_ddl(&mut self.session, "", None)).await?;
+            Box::pin(stand_ins.before_ddl(&mut self.session, at.lsn, "", None)).await?;
         }
         let mut setup = Setup::of(&author, &sql, None, &[]);
         self.ask_source_for_rights(&author, None, &mut setup)

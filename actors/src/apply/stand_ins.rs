@@ -12,6 +12,7 @@ use pgcapture_engine::{
     },
     codes::initial_copy::NO_STAND_INS,
     dump::TableName,
+    lsn::Lsn,
 };
 use tracing::warn;
 
@@ -30,6 +31,8 @@ pub(super) struct StandIns<'a> {
     pub(super) schedule: Schedule,
     /// Whether the replicated objects are known to belong to stand-ins. Caches [`Session::has_handed_over`].
     has_handed_over: bool,
+    /// The transaction for whose DDL this session has made the handover.
+    pub(super) handover_at: Option<Lsn>,
 }
 
 impl<'a> StandIns<'a> {
@@ -39,6 +42,7 @@ impl<'a> StandIns<'a> {
             started_at: Instant::now(),
             schedule: Schedule::default(),
             has_handed_over: false,
+            handover_at: None,
         }
     }
 
@@ -91,6 +95,7 @@ impl<'a> StandIns<'a> {
     pub(super) async fn before_ddl(
         &mut self,
         session: &mut Session,
+        at: Lsn,
         tag: &str,
         effects: Option<&Effects>,
     ) -> Result<(), PgError> {
@@ -105,6 +110,7 @@ impl<'a> StandIns<'a> {
                 .transfer_to_replay_role(&tables.unwrap_or_default())
                 .await?;
             self.schedule.make_due();
+            self.handover_at = Some(at);
         }
         let roles_version = effects.and_then(|it| it.rights.roles_version);
         self.schedule.before_ddl(tag, roles_version);

@@ -60,13 +60,18 @@ fn is_shared_schema_sql() -> String {
     format!("EXISTS (\n{query})")
 }
 
-/// Returns the replica's schemas on which stand-ins get no privileges.
-pub(super) async fn private_schemas(replica: &mut Connection) -> Result<Vec<String>, PgError> {
+/// Returns the replica's schemas on which stand-ins get no privileges: all, or those with the given names.
+pub(super) async fn private_schemas(
+    replica: &mut Connection,
+    names: Option<&[String]>,
+) -> Result<Vec<String>, PgError> {
     let sql = format!(
-        "SELECT nspname::text FROM pg_namespace n WHERE nspname !~ '^(pg_|pgcapture$)' AND NOT {}",
+        "SELECT nspname::text FROM pg_namespace n WHERE ($1 OR nspname = ANY ($2::name[])) \
+         AND nspname !~ '^(pg_|pgcapture$)' AND NOT {} ORDER BY 1",
         is_shared_schema_sql()
     );
-    replica.query_column(&sql, &[]).await
+    let (is_all, names) = (names.is_none(), names.unwrap_or_default());
+    replica.query_column(&sql, &[&is_all, &names]).await
 }
 
 /// Returns the statement that creates the roles and schemas of `setup`.

@@ -14,6 +14,7 @@ mod lost_ddl;
 mod messages;
 mod migrations;
 mod omitted_rows;
+mod own_objects;
 mod ownership;
 mod pair;
 mod partial_schema;

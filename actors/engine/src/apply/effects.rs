@@ -267,13 +267,7 @@ impl DroppedObject {
     /// Returns whether the object is in pgcapture's schema.
     #[must_use]
     pub fn is_ours(&self) -> bool {
-        self.is_in(OWN_SCHEMA)
-    }
-
-    /// Returns whether the object is `schema`, or is in it.
-    #[must_use]
-    pub fn is_in(&self, schema: &str) -> bool {
-        self.names.first().is_some_and(|it| it == schema)
+        self.names.first().is_some_and(|it| it == OWN_SCHEMA)
     }
 }
 

@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::{
-    ddl::{Kind, Tokens, upper_tokens},
+    ddl::{Kind, Tokens, split, upper_tokens},
     effects::Effects,
     fallback::updated_extension,
-    identifier::identifier,
+    mentions::{Mention, mentions},
 };
 
 /// Maximum number of overloads that are hidden from one statement. Each takes an entry in the server's shared lock table.
@@ -106,16 +106,6 @@ pub struct Lookups {
     calls_anything: bool,
 }
 
-/// An identifier in a statement.
-struct Mention {
-    qualifier: Option<String>,
-    name: String,
-    /// The two tokens before the name and its qualifier, in upper case.
-    before: [String; 2],
-    /// The following token, in upper case.
-    next: String,
-}
-
 impl Lookups {
     #[must_use]
     pub fn of(tag: &str, sql: &str, search_path: &str, effects: Option<&Effects>) -> Self {
@@ -146,6 +136,27 @@ impl Lookups {
         for mention in &mentioned {
             for namespace in target.into_iter().chain(mention.namespaces(targets)) {
                 lookups.add(namespace, mention.qualifier.as_ref(), &mention.name);
+            }
+        }
+        lookups
+    }
+
+    /// For the objects that [`Effects::drops`] names. It omits the schema `public`, which the replica has not copied.
+    #[must_use]
+    pub fn of_drops(drops: &str) -> Self {
+        let mut lookups = Self::default();
+        for statement in split(drops) {
+            let names = mentions(statement);
+            if let [_, kind, .., schema, _cascade] = names.as_slice()
+                && kind.name == "schema"
+                && schema.name != "public"
+            {
+                lookups.add(Namespace::Schemas, None, &schema.name);
+            }
+            for it in names.iter().filter(|it| it.qualifier.is_some()) {
+                for namespace in [Namespace::Types, Namespace::Routines, Namespace::Others] {
+                    lookups.add(namespace, it.qualifier.as_ref(), &it.name);
+                }
             }
         }
         lookups
@@ -262,49 +273,6 @@ fn recorded_names(effects: &Effects) -> Vec<(Namespace, String, String)> {
         }
     }
     names
-}
-
-/// An identifier, which can span several tokens, or any other token.
-struct Term {
-    name: Option<String>,
-    /// The first token, in upper case.
-    text: String,
-}
-
-fn terms(sql: &str) -> Vec<Term> {
-    let tokens = Vec::from_iter(Tokens(sql).filter(|it| it.kind != Kind::Space));
-    let (mut rest, mut terms) = (tokens.as_slice(), Vec::new());
-    while let [first, after @ ..] = rest {
-        let name = identifier(&mut rest).filter(|it| !it.is_empty());
-        if name.is_none() {
-            rest = after;
-        }
-        let text = first.text.to_ascii_uppercase();
-        terms.push(Term { name, text });
-    }
-    terms
-}
-
-fn mentions(sql: &str) -> Vec<Mention> {
-    let terms = terms(sql);
-    let upper = |at: Option<usize>| {
-        let term = at.and_then(|at| terms.get(at));
-        term.map(|it| it.text.clone()).unwrap_or_default()
-    };
-    let mention = |(at, term): (usize, &Term)| {
-        let qualifier = match at.checked_sub(2).and_then(|start| terms.get(start..at)) {
-            Some([schema, dot]) if dot.text == "." => schema.name.clone(),
-            _ => None,
-        };
-        let skipped = if qualifier.is_some() { 2 } else { 0 };
-        Some(Mention {
-            name: term.name.clone()?,
-            qualifier,
-            before: [2, 1].map(|distance| upper(at.checked_sub(skipped + distance))),
-            next: upper(Some(at + 1)),
-        })
-    };
-    terms.iter().enumerate().filter_map(mention).collect()
 }
 
 /// Returns the statement's operator characters, with a space for every other token, and the operators that its keywords imply.

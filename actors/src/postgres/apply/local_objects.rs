@@ -30,9 +30,27 @@ impl Session {
         &mut self,
         lookups: &Lookups,
     ) -> Result<Vec<LocalObject>, PgError> {
+        self.objects_of(UNTRUSTED, lookups).await
+    }
+
+    /// Like [`Self::local_objects`], for every owner that is not a stand-in.
+    pub(crate) async fn unreplicated_objects(
+        &mut self,
+        lookups: &Lookups,
+    ) -> Result<Vec<LocalObject>, PgError> {
+        let owners =
+            "untrusted AS NOT MATERIALIZED (SELECT oid, rolname FROM pg_roles WHERE rolname !~ $1)";
+        self.objects_of(owners, lookups).await
+    }
+
+    async fn objects_of(
+        &mut self,
+        owners: &str,
+        lookups: &Lookups,
+    ) -> Result<Vec<LocalObject>, PgError> {
         // A table or view is a clearer description than its row type.
         let sql = format!(
-            "WITH {UNTRUSTED} SELECT * FROM (\n{}) found ORDER BY is_type, description",
+            "WITH {owners} SELECT * FROM (\n{}) found ORDER BY is_type, description",
             include_str!("local_objects.sql")
         );
         let lookups = json!(lookups).to_string();

@@ -81,8 +81,11 @@ impl Session {
         owners(&mut self.connection).await
     }
 
-    pub(crate) async fn private_schemas(&mut self) -> Result<Vec<String>, PgError> {
-        private_schemas(&mut self.connection).await
+    pub(crate) async fn private_schemas(
+        &mut self,
+        names: Option<&[String]>,
+    ) -> Result<Vec<String>, PgError> {
+        private_schemas(&mut self.connection, names).await
     }
 
     /// Creates the roles, schemas and grants of `setup`.

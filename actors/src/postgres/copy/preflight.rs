@@ -337,10 +337,13 @@ async fn stand_in_warning(
     if let Some(text) = stand_ins::obstacle(replica).await? {
         return Ok(Some(Finding::warning(&codes::NO_STAND_INS, text)));
     }
-    let mut opened = stand_ins::private_schemas(replica).await?;
-    opened.retain(|it| schemas.contains(it));
+    let opened = stand_ins::private_schemas(replica, Some(schemas)).await?;
     let sql = "SELECT format('schema %I', nspname) FROM pg_namespace n WHERE nspname = ANY ($1::name[]) AND EXISTS (\
           SELECT FROM pg_depend WHERE refclassid = n.tableoid AND refobjid = n.oid AND deptype = 'n') ORDER BY 1";
     let in_use: Vec<String> = replica.query_column(sql, &[&opened]).await?;
-    Ok((!in_use.is_empty()).then(|| Finding::warning(&codes::OPENS_SCHEMA, listed(&in_use))))
+    let text = format!(
+        "the source's roles will get access to the replica's own objects in {}",
+        listed(&in_use)
+    );
+    Ok((!in_use.is_empty()).then(|| Finding::warning(&codes::OPENS_SCHEMA, text)))
 }

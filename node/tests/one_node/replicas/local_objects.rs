@@ -181,58 +181,6 @@ async fn equal_operators_are_hidden_and_too_many_functions_halt_a_superusers_sta
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_private_schema_stays_closed_until_it_is_shared_on_each_major() -> Result<()> {
-    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE ROLE author; GRANT CREATE ON DATABASE postgres TO author";
-    let pair = Pair::of(schema, "").await?;
-    let (source, replica) = (&pair.harness.server, &pair.replica);
-    pair.follow("").await?;
-    replica
-        .sql("CREATE ROLE app; CREATE SCHEMA theirs AUTHORIZATION app; CREATE SCHEMA admins")
-        .await?;
-    let same_names = "SET ROLE author; CREATE SCHEMA IF NOT EXISTS theirs; CREATE SCHEMA IF NOT EXISTS admins; \
-         CREATE TABLE theirs.a (id int PRIMARY KEY); CREATE EXTENSION citext SCHEMA admins; CREATE TABLE admins.b (id int PRIMARY KEY)";
-    source.sql(same_names).await?;
-    for (name, cause) in [
-        ("theirs", "permission denied for schema theirs"),
-        ("admins", "would change schema admins, which is private"),
-    ] {
-        pair.until("halted", cause).await?;
-        let is_private =
-            format!("SELECT nspacl IS NULL FROM pg_namespace WHERE nspname = '{name}'");
-        assert_eq!(replica.value(&is_private).await?, "t");
-        let share = format!("GRANT USAGE ON SCHEMA {name} TO pgcapture_stand_ins");
-        replica.sql(&share).await?;
-        pair.harness.node.run("replica resume r1").await?;
-    }
-    pair.until_applied().await?;
-    assert_eq!(
-        replica
-            .value("SELECT count(*) FROM theirs.a, admins.b")
-            .await?,
-        "0"
-    );
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_sources_drop_spares_a_table_in_a_private_schema() -> Result<()> {
-    let pair = Pair::of(SOURCE, "--tables public.t,public.done").await?;
-    let (source, replica) = (&pair.harness.server, &pair.replica);
-    pair.follow("").await?;
-    replica
-        .sql("CREATE SCHEMA etl CREATE TABLE log (id int); INSERT INTO etl.log VALUES (1)")
-        .await?;
-    source
-        .sql("DROP TABLE etl.old; SET ROLE author; DROP TABLE etl.log")
-        .await?;
-    pair.until("halted", "etl.log, which is private").await?;
-    pair.harness.node.run("replica skip r1").await?;
-    pair.until_applied().await?;
-    assert_eq!(replica.value("TABLE etl.log").await?, "1");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn statements_on_a_whole_schema_leave_another_roles_objects_unchanged() -> Result<()> {
     let pair = Pair::of(SOURCE, "--tables public.t,public.done").await?;
     let replica = &pair.replica;

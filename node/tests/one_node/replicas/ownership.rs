@@ -87,7 +87,7 @@ async fn the_checks_name_other_writers_and_unpublished_operations_on_each_major(
     assert!(!checks.stdout.contains("PGC-I29"), "{}", checks.stdout);
 
     pair.replica.sql("CREATE TABLE sales.own ()").await?;
-    node.run(&format!("{add} # PGC-I29 … schema sales"))
+    node.run(&format!("{add} # PGC-I29 … own objects in schema sales"))
         .await
         .map(drop)
 }
