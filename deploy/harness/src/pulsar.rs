@@ -90,6 +90,7 @@ pub struct PulsarSetup {
     is_optimized: bool,
     message_bytes_max: u32,
     bookie_session: Duration,
+    broker_session: Duration,
     within: Option<PathBuf>,
     ledgers: Option<PathBuf>,
 }
@@ -151,6 +152,14 @@ impl PulsarSetup {
     #[must_use]
     pub const fn bookie_session(mut self, timeout: Duration) -> Self {
         self.bookie_session = timeout;
+        self
+    }
+
+    /// Sets the brokers' ZooKeeper session timeout. A broker that gets no CPU time for longer fails its requests,
+    /// and the topics of a killed broker are not taken over sooner.
+    #[must_use]
+    pub const fn broker_session(mut self, timeout: Duration) -> Self {
+        self.broker_session = timeout;
         self
     }
 
@@ -272,6 +281,7 @@ impl PulsarSetup {
             bookie: pulsar.bookie_port.number(),
             message_bytes_max: self.message_bytes_max,
             bookie_session: self.bookie_session,
+            broker_session: self.broker_session,
         };
         common.write()?;
         if let Some(ledgers) = &self.ledgers {
@@ -403,6 +413,7 @@ impl Pulsar {
             is_optimized: false,
             message_bytes_max: MESSAGE_BYTES_MAX,
             bookie_session: Duration::from_secs(5),
+            broker_session: Duration::from_secs(5),
             within: None,
             ledgers: None,
         }
@@ -411,11 +422,6 @@ impl Pulsar {
     /// Starts a cluster with one broker. See [`PulsarSetup::start`].
     pub async fn start() -> Result<Option<Self>> {
         Self::setup().start().await
-    }
-
-    /// Starts a cluster with the given number of brokers. See [`PulsarSetup::start`].
-    pub async fn start_with(brokers: usize) -> Result<Option<Self>> {
-        Self::setup().brokers(brokers).start().await
     }
 
     /// Returns the cluster shared by all tests of a test binary. The first caller starts it, and it
@@ -663,7 +669,7 @@ impl Pulsar {
     }
 
     /// Kills a broker with SIGKILL. The other brokers notice when its ZooKeeper session expires,
-    /// after 5 s.
+    /// after 5 s by default.
     pub async fn kill_broker(&mut self, index: usize) -> Result<()> {
         let broker = broker_at(&mut self.brokers, index)?;
         broker.part.terminate(Signal::KILL).await

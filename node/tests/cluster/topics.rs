@@ -334,7 +334,10 @@ async fn capture_resumes_after_an_expired_token_is_replaced() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_reaches_its_topic_after_the_broker_address_changes() -> Result<()> {
-    let Some(mut pulsar) = Pulsar::start_with(2).await? else {
+    // On a busy machine, two cold brokers can stall for longer than the default session.
+    let session = Duration::from_secs(20);
+    let setup = Pulsar::setup().brokers(2).broker_session(session);
+    let Some(mut pulsar) = setup.bookie_session(session).start().await? else {
         return Ok(());
     };
     let urls = pulsar.url();

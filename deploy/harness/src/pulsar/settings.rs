@@ -31,6 +31,7 @@ pub(crate) struct Common<'a> {
     pub(crate) bookie: u16,
     pub(crate) message_bytes_max: u32,
     pub(crate) bookie_session: Duration,
+    pub(crate) broker_session: Duration,
 }
 
 /// The ports of a broker or the proxy.
@@ -103,10 +104,12 @@ impl Common<'_> {
         let folder = self.folder.display();
         let frame_bytes_max = self.message_bytes_max.saturating_add(FRAME_BYTES);
         let bookie_session = self.bookie_session.as_millis();
-        let session_max = bookie_session.max(SESSION_MILLIS_MAX);
-        let common: [(&str, &dyn Display); 8] = [
+        let broker_session = self.broker_session.as_millis();
+        let session_max = bookie_session.max(broker_session).max(SESSION_MILLIS_MAX);
+        let common: [(&str, &dyn Display); 9] = [
             ("BOOKIE", &self.bookie),
             ("BOOKIE_SESSION_MILLIS", &bookie_session),
+            ("BROKER_SESSION_MILLIS", &broker_session),
             ("SESSION_MILLIS_MAX", &session_max),
             ("DATA", &folder),
             ("FRAME_BYTES_MAX", &frame_bytes_max),
