@@ -24,13 +24,20 @@ const LOCAL_OWNER: &str = "SELECT rolname::text FROM untrusted r WHERE rolname !
         THEN coalesce((pg_identify_object(classid, objid, 0)).schema, '') !~ '^pg_temp' END)))) \
      ORDER BY rolname LIMIT 1";
 
+/// Excludes objects that are replicated although no stand-in owns them: the parts of another object, such as a range type's
+/// constructors, and the statistics on a stand-in's table, which the initial copy creates after the handover.
+const IS_INDEPENDENT: &str = "NOT EXISTS (SELECT FROM pg_depend d WHERE (d.classid, d.objid, deptype) = (found.classid, found.objid, 'i') \
+      AND d.objsubid = 0) \
+     AND NOT EXISTS (SELECT FROM pg_statistic_ext s JOIN pg_class c ON c.oid = stxrelid \
+      WHERE (s.tableoid, s.oid) = (found.classid, found.objid) AND pg_get_userbyid(relowner) ~ $1)";
+
 impl Session {
     /// Returns the local objects that `lookups` could select.
     pub(crate) async fn local_objects(
         &mut self,
         lookups: &Lookups,
     ) -> Result<Vec<LocalObject>, PgError> {
-        self.objects_of(UNTRUSTED, lookups).await
+        self.objects_of(UNTRUSTED, "true", lookups).await
     }
 
     /// Like [`Self::local_objects`], for every owner that is not a stand-in.
@@ -40,17 +47,18 @@ impl Session {
     ) -> Result<Vec<LocalObject>, PgError> {
         let owners =
             "untrusted AS NOT MATERIALIZED (SELECT oid, rolname FROM pg_roles WHERE rolname !~ $1)";
-        self.objects_of(owners, lookups).await
+        self.objects_of(owners, IS_INDEPENDENT, lookups).await
     }
 
     async fn objects_of(
         &mut self,
         owners: &str,
+        condition: &str,
         lookups: &Lookups,
     ) -> Result<Vec<LocalObject>, PgError> {
         // A table or view is a clearer description than its row type.
         let sql = format!(
-            "WITH {owners} SELECT * FROM (\n{}) found ORDER BY is_type, description",
+            "WITH {owners} SELECT * FROM (\n{}) found WHERE {condition} ORDER BY is_type, description",
             include_str!("local_objects.sql")
         );
         let lookups = json!(lookups).to_string();

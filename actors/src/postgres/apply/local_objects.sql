@@ -74,7 +74,7 @@ local_objects AS (
     GROUP BY classid, objid, rolname
 )
 SELECT
-    hiding.hide, hiding.restore, classid = 'pg_type'::regclass AS is_type,
+    classid, objid, hiding.hide, hiding.restore, classid = 'pg_type'::regclass AS is_type,
     format('%s of role %I', pg_describe_object(classid, objid, 0), rolname) AS description
 FROM local_objects LEFT JOIN LATERAL (
     SELECT

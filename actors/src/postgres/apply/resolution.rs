@@ -50,13 +50,16 @@ impl Session {
         earlier_writers: &[String],
         addresses: &Value,
     ) -> Result<Vec<Binding>, PgError> {
-        // No name selects the table that a definition is part of, or the partitions that a foreign key refers to.
+        // No name selects the table that a definition is part of, the partitions that a foreign key refers to, or the types
+        // that the constructors of a new range type take.
         let sql = format!(
             "WITH used (class, id) AS MATERIALIZED (\
               SELECT DISTINCT refclassid, refobjid FROM pg_depend d \
               WHERE deptype = 'n' AND refobjid >= 16384 AND {IS_RECENT} AND d.xmin::text <> ALL ($1::text[]) \
               AND NOT EXISTS (SELECT FROM pg_depend part WHERE part.deptype IN ('a', 'i') \
                AND (part.classid, part.objid, part.refclassid, part.refobjid) = (d.classid, d.objid, d.refclassid, d.refobjid)) \
+              AND NOT EXISTS (SELECT FROM pg_depend part WHERE part.classid = 'pg_proc'::regclass \
+               AND (part.classid, part.objid, part.deptype) = (d.classid, d.objid, 'i')) \
               AND NOT EXISTS (SELECT FROM pg_constraint k WHERE (k.tableoid, k.oid) = (d.classid, d.objid) AND conparentid <> 0)), \
              candidates (class, id, name) AS NOT MATERIALIZED ({CANDIDATES}) \
              SELECT (parse_ident(o.schema))[1] AS schema, c.name::text AS name, o.type || ' ' || o.identity AS description, \

@@ -117,3 +117,23 @@ async fn an_object_is_dropped_only_if_a_stand_in_owns_it_on_each_major() -> Resu
     assert_eq!(replica.value("SELECT to_regclass('report')").await?, "");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copied_statistics_and_range_types_are_replicated_objects_on_each_major() -> Result<()> {
+    let schema = "CREATE TABLE done (id int PRIMARY KEY, n int); CREATE STATISTICS copied ON id, n FROM done";
+    let pair = Pair::of(schema, "").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    pair.follow("").await?;
+    let ranges = "CREATE TYPE span AS RANGE (SUBTYPE = float8); CREATE SCHEMA tenant; \
+         CREATE TYPE tenant.span AS RANGE (SUBTYPE = float8)";
+    source.sql(ranges).await?;
+    pair.until_applied().await?;
+    // If the replica's role is not a superuser, the constructors keep this owner.
+    let constructors = "UPDATE pg_proc SET proowner = 'postgres'::regrole WHERE proname = 'span'";
+    replica.sql(constructors).await?;
+    source.sql("DROP STATISTICS copied; DROP TYPE span").await?;
+    pair.until_applied().await?;
+    let left = "SELECT concat_ws(' ', count(*), to_regtype('public.span'), to_regtype('tenant.span')) FROM pg_statistic_ext";
+    assert_eq!(replica.value(left).await?, "0 tenant.span");
+    Ok(())
+}
