@@ -12,10 +12,21 @@ pub(super) const ENABLED: &str = "FROM pg_event_trigger WHERE evtenabled <> 'D' 
 /// The condition for triggers that fire with `session_replication_role = replica`.
 pub(super) const FIRES_ON_REPLICA: &str = "evtenabled IN ('A', 'R')";
 
+/// Disables one trigger. If another of our sessions has disabled it too, PostgreSQL waits for that transaction, and fails with
+/// "tuple concurrently updated" if it commits. A lock would avoid the repetition, but any role could hold that lock.
+const DISABLE: &str = "BEGIN FOR attempts_left IN REVERSE 9..0 LOOP BEGIN ALTER EVENT TRIGGER %I DISABLE; EXIT; \
+     EXCEPTION WHEN internal_error THEN IF attempts_left = 0 THEN RAISE; END IF; END; END LOOP; END";
+
+/// Returns an SQL expression for the statement that disables the event trigger named by `column`.
+pub(super) fn disable_sql(column: &str) -> String {
+    format!("format('DO %L', format('{DISABLE}', {column}))")
+}
+
 /// Returns a query for the scripts `disable` and `enable`. They cover the triggers that meet `condition` and that the role owns.
 pub(super) fn scripts_query(condition: &str) -> String {
+    let disable = disable_sql("evtname");
     format!(
-        "SELECT coalesce(string_agg(format('ALTER EVENT TRIGGER %I DISABLE;', evtname), '' ORDER BY evtname), '') AS disable, \
+        "SELECT coalesce(string_agg({disable} || ';', '' ORDER BY evtname), '') AS disable, \
          coalesce(string_agg(format('ALTER EVENT TRIGGER %I ENABLE %s;', evtname, \
          CASE evtenabled WHEN 'A' THEN 'ALWAYS' WHEN 'R' THEN 'REPLICA' END), '' ORDER BY evtname), '') AS enable \
          {ENABLED} AND {condition} AND pg_has_role(evtowner, 'USAGE')"

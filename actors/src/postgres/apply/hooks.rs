@@ -15,7 +15,10 @@ use super::{
     readers::{REPLICA_TABLES, grant_to_owner_sql},
     tables::has_table,
 };
-use crate::postgres::{Connection, PgError, event_triggers::create_missing_sql};
+use crate::postgres::{
+    Connection, PgError,
+    event_triggers::{create_missing_sql, disable_sql},
+};
 
 /// Selects the hooks that fire with `session_replication_role = replica`. For a trigger that a
 /// partition inherits, `root` is the trigger on the partitioned table. Otherwise it is the hook
@@ -102,9 +105,10 @@ pub(in crate::postgres) async fn read_hooks(
     if !has_table(connection, "pgcapture.hooks").await? {
         return Ok(Muting::default());
     }
+    let disable = disable_sql("name");
     // A replayed statement may drop an event trigger while it is disabled.
     let sql = format!(
-        "SELECT CASE WHEN relid IS NULL THEN format('ALTER EVENT TRIGGER %I DISABLE', name) \
+        "SELECT CASE WHEN relid IS NULL THEN {disable} \
           ELSE format('ALTER TABLE ONLY %s DISABLE %s %I', relid::regclass, kind, name) END AS disable, \
          CASE WHEN relid IS NULL THEN format('DO %L', format('BEGIN IF EXISTS (SELECT FROM pg_event_trigger \
           WHERE oid = %s) THEN ALTER EVENT TRIGGER %I ENABLE %s; END IF; END', h.objid, name, mode)) \

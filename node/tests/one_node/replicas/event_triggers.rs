@@ -39,6 +39,27 @@ async fn our_own_tables_fire_no_event_trigger_on_the_replica() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn two_sessions_can_disable_an_event_trigger_at_once() -> Result<()> {
+    let pair = Pair::of(TABLES, "").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    source.sql(&trigger("ddl_command_end", "NULL")).await?;
+    pair.follow("--whole-schema").await?;
+    pair.until_applied().await?;
+    let other = replica.session("postgres").await?;
+    let mute = "BEGIN; ALTER EVENT TRIGGER own DISABLE; ALTER EVENT TRIGGER own ENABLE ALWAYS";
+    other.sql(mute).await?;
+    source.sql("ALTER TABLE t ADD w int").await?;
+    let is_waiting = "SELECT EXISTS (SELECT FROM pg_stat_activity \
+         WHERE wait_event = 'transactionid' AND query ~ 'ALTER EVENT TRIGGER')";
+    replica.until(is_waiting, "t").await?;
+    other.sql("COMMIT").await?;
+    pair.until_applied().await?;
+    let log = replica.log();
+    assert!(!log.contains("concurrently updated"), "{log}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn ddl_of_a_trigger_that_our_statement_has_fired_is_recorded() -> Result<()> {
     let pair = Pair::of(TABLES, "").await?;
     pair.follow("--whole-schema").await?;
