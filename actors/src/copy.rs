@@ -113,7 +113,7 @@ pub async fn copy(
             plan.tables.iter().map(|table| table.size).collect()
         }
     };
-    target
+    let statistics = target
         .transfer_to_stand_ins(id, &mut source, &plan, is_guarded)
         .await?;
     let pieces = cut(&sizes, options.piece_bytes);
@@ -132,7 +132,7 @@ pub async fn copy(
     set_step(progress, CopyStep::Capture);
     until_captured(options, &server, at).await?;
     set_step(progress, CopyStep::Indexes);
-    target.finish(&options.id, &last, &position).await?;
+    target.finish(id, &last, &position, &statistics).await?;
     tracing::info!(replica = options.id, "the replica's initial copy finished");
     Ok(position)
 }

@@ -112,8 +112,8 @@ impl Writer<'_> {
             return Ok(None);
         }
         let left = self.session.unreplicated_objects(&before.drops).await?;
-        let has_lost_part =
-            matches!(tag, "DROP POLICY" | "DROP TRIGGER") && !replayed.dropped.is_empty();
+        let has_lost_part = matches!(tag, "DROP POLICY" | "DROP RULE" | "DROP TRIGGER")
+            && !replayed.dropped.is_empty();
         let changed = before
             .named
             .iter()

@@ -640,6 +640,7 @@ impl Writer<'_> {
         // it is the only statement whose text does not name the objects that it drops.
         let is_checked = statement.effects.is_some() || tag == "DROP OWNED";
         dropped.retain(|it| is_checked && !statement.dropped.contains(&it.names));
+        dropped.retain(DroppedObject::is_recorded_kind);
         let lists_parts = statement.effects.is_some_and(|it| it.lists_table_parts);
         dropped.retain(|it| !it.is_table_part() || lists_parts && tag != "ALTER EXTENSION");
         // An update script drops members of its extension, which the source does not record.

@@ -182,6 +182,22 @@ pub(super) async fn owned_objects(
     objects.collect()
 }
 
+/// Returns the statements that give each object of the session's role to a stand-in, if `on_source` has an object of the same
+/// kind and name.
+pub(super) async fn hand_over_sql(
+    replica: &mut Connection,
+    on_source: &[OwnedObject],
+) -> Result<Vec<String>, PgError> {
+    if on_source.is_empty() {
+        return Ok(Vec::new());
+    }
+    let role = [replica.query_value("SELECT current_user", &[]).await?];
+    let own = owned_objects(replica, Some(&role)).await?;
+    let owners = BTreeSet::from_iter(on_source.iter().map(|it| it.owner.clone()));
+    let changes = owner_changes(&own, on_source, &Vec::from_iter(owners));
+    Ok(transfer_sql(&changes))
+}
+
 /// Returns the statements that give objects to the stand-ins of their owners on the source. [`owner_changes`] explains
 /// `claimants`, and `source_roles` is the result of [`role_names`].
 pub(super) async fn align_owners_sql(

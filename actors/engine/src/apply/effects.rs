@@ -264,6 +264,12 @@ impl DroppedObject {
         matches!(self.kind.as_str(), "policy" | "trigger")
     }
 
+    /// Returns whether [`Effects::dropped`] can list objects of this kind.
+    #[must_use]
+    pub fn is_recorded_kind(&self) -> bool {
+        self.kind != "rule"
+    }
+
     /// Returns whether the object is in pgcapture's schema.
     #[must_use]
     pub fn is_ours(&self) -> bool {

@@ -147,8 +147,8 @@ pub const DDL_WOULD_DROP: ErrorCode = ErrorCode {
     text: "A replayed statement may drop only the objects that it dropped on the source. On the replica it \
            would drop more: objects that exist only on the replica depend on the dropped object, or \
            objects have a different owner there. No part of the transaction is applied.",
-    next: "drop the objects named in the message or change their owner, then retry; or skip the statement \
-           with `pgcapture replica skip NAME`",
+    next: "to keep the objects named in the message, run `pgcapture replica skip NAME`; if they should go, drop them \
+           or change their owner, then run `pgcapture replica resume NAME`",
 };
 
 pub const RECOPY_REJECTED: ErrorCode = ErrorCode {

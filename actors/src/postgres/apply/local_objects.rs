@@ -24,12 +24,9 @@ const LOCAL_OWNER: &str = "SELECT rolname::text FROM untrusted r WHERE rolname !
         THEN coalesce((pg_identify_object(classid, objid, 0)).schema, '') !~ '^pg_temp' END)))) \
      ORDER BY rolname LIMIT 1";
 
-/// Excludes objects that are replicated although no stand-in owns them: the parts of another object, such as a range type's
-/// constructors, and the statistics on a stand-in's table, which the initial copy creates after the handover.
+/// Excludes the parts of another object, such as a range type's constructors, whose owner can differ from that object's.
 const IS_INDEPENDENT: &str = "NOT EXISTS (SELECT FROM pg_depend d WHERE (d.classid, d.objid, deptype) = (found.classid, found.objid, 'i') \
-      AND d.objsubid = 0) \
-     AND NOT EXISTS (SELECT FROM pg_statistic_ext s JOIN pg_class c ON c.oid = stxrelid \
-      WHERE (s.tableoid, s.oid) = (found.classid, found.objid) AND pg_get_userbyid(relowner) ~ $1)";
+      AND d.objsubid = 0)";
 
 impl Session {
     /// Returns the local objects that `lookups` could select.

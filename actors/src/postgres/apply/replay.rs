@@ -66,6 +66,8 @@ const DROPPED: &str = "WITH locked AS MATERIALIZED (\
       UNION ALL SELECT 'trigger', classid, objid, relnamespace, ARRAY[relname, tgname] FROM gone \
        JOIN pg_trigger g ON g.tableoid = classid AND g.oid = objid JOIN pg_class c ON c.oid = tgrelid \
        WHERE NOT tgisinternal AND tgparentid = 0 \
+      UNION ALL SELECT 'rule', classid, objid, relnamespace, ARRAY[relname, rulename] FROM gone \
+       JOIN pg_rewrite r ON r.tableoid = classid AND r.oid = objid JOIN pg_class c ON c.oid = ev_class \
       UNION ALL SELECT 'schema', classid, objid, objid, '{}' FROM gone \
        JOIN pg_namespace s ON s.tableoid = classid AND s.oid = objid \
       UNION ALL SELECT 'extension', classid, objid, NULL, ARRAY[extname] FROM gone \

@@ -1,14 +1,9 @@
 //! Prepares the stand-ins of a replica that lacks the source's roles.
 
-use std::collections::BTreeSet;
-
 use pgcapture_engine::{
     apply::{
         effects::OwnedObject,
-        stand_ins::{
-            NAME_PATTERN, REPLAY_ROLE, Setup, new_objects, owner_changes, privilege_changes,
-            stand_in,
-        },
+        stand_ins::{NAME_PATTERN, REPLAY_ROLE, Setup, new_objects, privilege_changes, stand_in},
     },
     dump::TableName,
     tables::coverage::sql_name,
@@ -21,9 +16,9 @@ use crate::postgres::{
     guard::{self, replay_role::transfer_ownership_sql},
     quote_ident,
     stand_ins::{
-        CREATE_HANDOVERS, STAND_INS, align_owners_sql, align_privileges_sql, obstacle,
-        owned_objects, owners, prepare_sql, private_schemas, record_handover_sql, role_names,
-        securables, transfer_sql,
+        CREATE_HANDOVERS, STAND_INS, align_owners_sql, align_privileges_sql, hand_over_sql,
+        obstacle, owned_objects, owners, prepare_sql, private_schemas, record_handover_sql,
+        role_names, securables, transfer_sql,
     },
 };
 
@@ -186,12 +181,13 @@ impl Session {
         source: &mut Connection,
     ) -> Result<(), PgError> {
         let on_source = owned_objects(source, None).await?;
-        let claimants = Vec::from_iter(BTreeSet::from_iter(
-            on_source.iter().map(|it| it.owner.clone()),
-        ));
-        let changes = owner_changes(&self.own_objects().await?, &on_source, &claimants);
+        self.connection
+            .batch_execute(&Self::default_plans_sql())
+            .await?;
+        let transfers = hand_over_sql(&mut self.connection, &on_source).await?;
+        self.set_up().await?;
         let mut statements = guard::drops(&mut self.connection).await?;
-        statements.extend(transfer_sql(&changes));
+        statements.extend(transfers);
         statements.push(record_handover_sql(id));
         self.run_own_ddl(statements).await
     }

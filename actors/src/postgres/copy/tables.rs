@@ -21,6 +21,9 @@ use crate::postgres::{
 /// First version whose publications support row filters and column lists.
 const FILTERS_SINCE: u32 = 150_000;
 
+/// The OID of `pg_statistic_ext`.
+const STATISTICS_CATALOG: u32 = 3381;
+
 const LISTING: &str = "list the captured tables";
 
 pub(in crate::postgres) const ALL_PAGES: PageRange = PageRange {
@@ -330,6 +333,10 @@ impl Plan {
             }
         }
         Ok(())
+    }
+
+    pub(super) fn needs_statistics(&self, oid: u32) -> bool {
+        self.needed.objects.contains(&(STATISTICS_CATALOG, oid))
     }
 
     /// Returns the statements that set the replica's sequences to the source's current values.

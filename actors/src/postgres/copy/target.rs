@@ -9,6 +9,7 @@
 use std::collections::HashMap;
 
 use pgcapture_engine::{
+    apply::effects::OwnedObject,
     codes::initial_copy as codes,
     excerpt::short_list,
     lsn::Lsn,
@@ -30,8 +31,8 @@ use crate::postgres::{
     },
     quote_literal,
     stand_ins::{
-        CREATE_HANDOVERS, align_owners_sql, align_privileges_sql, obstacle, record_handover_sql,
-        role_names,
+        CREATE_HANDOVERS, align_owners_sql, align_privileges_sql, hand_over_sql, obstacle,
+        owned_objects, record_handover_sql, role_names,
     },
 };
 
@@ -235,16 +236,18 @@ impl Target {
     /// replica's role can use stand-ins, and if DDL will be replayed, a table contains
     /// code chosen by such a role, or the restore `has_guarded_entries`. The check for code runs on the
     /// source, because the replica has no indexes yet.
+    ///
+    /// Returns the source's statistics, which do not exist on the replica yet. [`Self::finish`] transfers them.
     pub async fn transfer_to_stand_ins(
         &mut self,
         id: &str,
         source: &mut Connection,
         plan: &Plan,
         has_guarded_entries: bool,
-    ) -> Result<(), CopyError> {
+    ) -> Result<Vec<OwnedObject>, CopyError> {
         let doing = "transfer the tables to unprivileged roles";
         if plan.is_whole {
-            return Ok(());
+            return Ok(Vec::new());
         }
         // An earlier attempt at this copy may have recorded a handover of objects that have been dropped since.
         let reset = format!(
@@ -256,10 +259,10 @@ impl Target {
             .await
             .map_err(CopyError::on_target(doing))?;
         if !self.can_use_stand_ins().await? {
-            return Ok(());
+            return Ok(Vec::new());
         }
         if !plan.replays_ddl && !has_guarded_entries && !has_code(source, &plan.tables).await? {
-            return Ok(());
+            return Ok(Vec::new());
         }
         // Transfer all objects, because a function may call others by name, and those may be
         // SECURITY DEFINER. Extensions are left out, so that their schemas keep their owners.
@@ -275,7 +278,11 @@ impl Target {
             let statements = align_privileges_sql(source, &mut self.connection, roles, &[]).await?;
             self.run_together(&statements).await
         };
-        transferred.await.map_err(CopyError::on_target(doing))
+        transferred.await.map_err(CopyError::on_target(doing))?;
+        let objects = owned_objects(source, None).await;
+        let mut objects = objects.map_err(CopyError::on_source("list the owners"))?;
+        objects.retain(|it| it.keyword == "STATISTICS" && plan.needs_statistics(it.oid));
+        Ok(objects)
     }
 
     async fn run_together(&mut self, statements: &[String]) -> Result<(), PgError> {
@@ -284,22 +291,28 @@ impl Target {
     }
 
     /// Completes the copy: creates the post-data objects and stores the position, in one
-    /// transaction. On error, nothing is changed.
+    /// transaction. On error, nothing is changed. `statistics` is the result of [`Self::transfer_to_stand_ins`].
     pub async fn finish(
         &mut self,
         id: &str,
         sql: &str,
         position: &Position,
+        statistics: &[OwnedObject],
     ) -> Result<(), CopyError> {
-        let sql = format!(
-            "{SETTINGS}BEGIN;\n{sql}\n; {}; {}; {}; {CLEAR_PROGRESS}; {DURABLE_COMMIT}",
-            remember_new_hooks_sql(),
-            ddl_guard::set_copying_sql(false),
-            position::write_sql(id, position)
-        );
-        self.run(&sql)
+        let finished = async {
+            self.run(&format!("{SETTINGS}BEGIN;\n{sql}")).await?;
+            let transfers = hand_over_sql(&mut self.connection, statistics).await?;
+            self.run(&format!(
+                "{}; {}; {}; {}; {CLEAR_PROGRESS}; {DURABLE_COMMIT}",
+                transfers.join("; "),
+                remember_new_hooks_sql(),
+                ddl_guard::set_copying_sql(false),
+                position::write_sql(id, position)
+            ))
             .await
-            .map_err(schema_error("create the indexes and finish the copy"))
+        };
+        let doing = "create the indexes and finish the copy";
+        finished.await.map_err(schema_error(doing))
     }
 
     pub(super) async fn can_use_stand_ins(&mut self) -> Result<bool, CopyError> {

@@ -7,7 +7,7 @@ use super::pair::Pair;
 /// The replica's administrator creates objects with the same names. The source does not capture these tables.
 const NAMESAKES: &str = "CREATE SCHEMA etl CREATE TABLE log (id int, v int) CREATE INDEX by_id ON log (id); \
      CREATE COLLATION etl.plain FROM \"C\"; CREATE TABLE report (id int); CREATE POLICY only_one ON report USING (id = 1); \
-     CREATE FUNCTION total() RETURNS int RETURN 1";
+     CREATE RULE keep AS ON DELETE TO report DO INSTEAD NOTHING; CREATE FUNCTION total() RETURNS int RETURN 1";
 
 async fn pair_with_namesakes() -> Result<Pair> {
     let schema = format!(
@@ -98,13 +98,15 @@ async fn an_object_is_dropped_only_if_a_stand_in_owns_it_on_each_major() -> Resu
             "SET ROLE author; DROP POLICY only_one ON report",
             "table public.report",
         ),
+        ("DROP RULE keep ON report", "table public.report"),
         ("DROP FUNCTION total", "function public.total()"),
         ("SET ROLE author; DROP SCHEMA etl CASCADE", "schema etl"),
     ] {
         halts_until_skipped(&pair, statement, &format!("{object} of role postgres")).await?;
     }
-    let kept = "SELECT concat_ws(' ', polname, total(), 'etl.log'::regclass) FROM pg_policy";
-    assert_eq!(replica.value(kept).await?, "only_one 1 etl.log");
+    let kept = "SELECT concat_ws(' ', polname, rulename, total(), 'etl.log'::regclass) \
+         FROM pg_policy JOIN pg_rewrite ON ev_class = polrelid";
+    assert_eq!(replica.value(kept).await?, "only_one keep 1 etl.log");
 
     pair.harness.server.sql("DROP OWNED BY author").await?;
     pair.until("halted", "table public.report of role postgres")
@@ -118,20 +120,38 @@ async fn an_object_is_dropped_only_if_a_stand_in_owns_it_on_each_major() -> Resu
     Ok(())
 }
 
+const WITH_STATISTICS: &str = "CREATE ROLE author; GRANT CREATE ON DATABASE postgres TO author; \
+     GRANT CREATE ON SCHEMA public TO author; SET ROLE author; CREATE TABLE done (id int PRIMARY KEY, n int); \
+     CREATE STATISTICS copied ON id, n FROM done; CREATE STATISTICS computed ON (id + n) FROM done";
+
 #[tokio::test(flavor = "multi_thread")]
 async fn copied_statistics_and_range_types_are_replicated_objects_on_each_major() -> Result<()> {
-    let schema = "CREATE TABLE done (id int PRIMARY KEY, n int); CREATE STATISTICS copied ON id, n FROM done";
-    let pair = Pair::of(schema, "").await?;
+    statistics_and_range_types_follow(&Pair::of(WITH_STATISTICS, "").await?).await
+}
+
+/// With such a role, the constructors of a range type keep the role as their owner.
+#[tokio::test(flavor = "multi_thread")]
+async fn statistics_and_range_types_follow_without_a_superuser_on_each_major() -> Result<()> {
+    match Pair::managed(WITH_STATISTICS, "").await? {
+        Some(pair) => statistics_and_range_types_follow(&pair).await,
+        None => Ok(()),
+    }
+}
+
+async fn statistics_and_range_types_follow(pair: &Pair) -> Result<()> {
     let (source, replica) = (&pair.harness.server, &pair.replica);
     pair.follow("").await?;
-    let ranges = "CREATE TYPE span AS RANGE (SUBTYPE = float8); CREATE SCHEMA tenant; \
-         CREATE TYPE tenant.span AS RANGE (SUBTYPE = float8)";
-    source.sql(ranges).await?;
+    let migration = "SET ROLE author; ALTER STATISTICS copied RENAME TO renamed; CREATE TYPE span AS RANGE (SUBTYPE = float8); \
+         CREATE SCHEMA tenant; CREATE TYPE tenant.span AS RANGE (SUBTYPE = float8)";
+    source.sql(migration).await?;
     pair.until_applied().await?;
-    // If the replica's role is not a superuser, the constructors keep this owner.
-    let constructors = "UPDATE pg_proc SET proowner = 'postgres'::regrole WHERE proname = 'span'";
-    replica.sql(constructors).await?;
-    source.sql("DROP STATISTICS copied; DROP TYPE span").await?;
+    let owners = "SELECT string_agg(stxname || ' ' || stxowner::regrole, ', ' ORDER BY stxname) FROM pg_statistic_ext";
+    assert_eq!(
+        replica.value(owners).await?,
+        "computed pgcapture_as_author, renamed pgcapture_as_author"
+    );
+    let drops = "SET ROLE author; DROP STATISTICS renamed, computed; DROP TYPE span";
+    source.sql(drops).await?;
     pair.until_applied().await?;
     let left = "SELECT concat_ws(' ', count(*), to_regtype('public.span'), to_regtype('tenant.span')) FROM pg_statistic_ext";
     assert_eq!(replica.value(left).await?, "0 tenant.span");

@@ -56,6 +56,21 @@ impl Pair {
         Ok(Self { harness, replica })
     }
 
+    /// Like [`Self::of`], with the replica role `writer`, which has the rights that a managed service gives. Skips the test
+    /// before PostgreSQL 15, where only a superuser may set `session_replication_role`.
+    pub(super) async fn managed(schema: &str, options: &str) -> Result<Option<Self>> {
+        let Some(replica) = Server::setup().with_major(15..)? else {
+            return Ok(None);
+        };
+        let mut pair = Self::on(Server::setup(), replica, schema, options).await?;
+        let role = "CREATE ROLE writer LOGIN CREATEROLE; GRANT SET ON PARAMETER session_replication_role TO writer; \
+             ALTER DATABASE postgres OWNER TO writer; REVOKE TEMP ON DATABASE postgres FROM public";
+        pair.replica.sql(role).await?;
+        let url = pair.replica.url("postgres").replace("postgres@", "writer@");
+        pair.harness.node.set("REPLICA", &url);
+        Ok(Some(pair))
+    }
+
     /// Adds the replica.
     pub(super) async fn follow(&self, options: &str) -> Result<()> {
         self.harness.node.run(&format!("{ADD} {options}")).await?;

@@ -45,21 +45,6 @@ fn reports_since(replica: &Server, from: usize) -> Vec<String> {
     reports
 }
 
-/// Makes the replica's role what a managed service provides. Before PostgreSQL 15, only a superuser may set
-/// `session_replication_role`.
-async fn with_managed_replica(schema: &str) -> Result<Option<Pair>> {
-    let Some(replica) = Server::setup().with_major(15..)? else {
-        return Ok(None);
-    };
-    let mut pair = Pair::on(Server::setup(), replica, schema, ALL_TABLES).await?;
-    let role = "CREATE ROLE writer LOGIN CREATEROLE; GRANT SET ON PARAMETER session_replication_role TO writer; \
-         ALTER DATABASE postgres OWNER TO writer; REVOKE TEMP ON DATABASE postgres FROM public";
-    pair.replica.sql(role).await?;
-    let url = pair.replica.url("postgres").replace("postgres@", "writer@");
-    pair.harness.node.set("REPLICA", &url);
-    Ok(Some(pair))
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn code_has_only_the_privileges_of_its_role_on_each_major() -> Result<()> {
     code_has_only_the_privileges_of_its_role(&Pair::of(TWO_OWNERS, ALL_TABLES).await?).await
@@ -67,7 +52,7 @@ async fn code_has_only_the_privileges_of_its_role_on_each_major() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_role_that_may_create_roles_isolates_code_too_on_each_major() -> Result<()> {
-    match with_managed_replica(TWO_OWNERS).await? {
+    match Pair::managed(TWO_OWNERS, ALL_TABLES).await? {
         Some(pair) => code_has_only_the_privileges_of_its_role(&pair).await,
         None => Ok(()),
     }
@@ -285,7 +270,7 @@ async fn a_lagging_replica_uses_the_rights_that_an_author_had_on_each_major() ->
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_role_that_may_create_roles_uses_recorded_rights_too_on_each_major() -> Result<()> {
-    match with_managed_replica(TEAMS).await? {
+    match Pair::managed(TEAMS, ALL_TABLES).await? {
         Some(pair) => replay_after_the_rights_are_gone(&pair).await,
         None => Ok(()),
     }
@@ -343,7 +328,7 @@ async fn a_write_to_a_table_with_code_introduces_stand_ins_for_all_objects() -> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_role_that_may_create_roles_introduces_stand_ins_before_a_write_too() -> Result<()> {
-    match with_managed_replica(TWO_OWNERS).await? {
+    match Pair::managed(TWO_OWNERS, ALL_TABLES).await? {
         Some(pair) => code_runs_as_a_new_stand_in(pair, "writer").await,
         None => Ok(()),
     }
@@ -351,7 +336,7 @@ async fn a_role_that_may_create_roles_introduces_stand_ins_before_a_write_too() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stand_ins_stay_in_use_when_the_replicas_role_loses_createrole() -> Result<()> {
-    let Some(pair) = with_managed_replica(TWO_OWNERS).await? else {
+    let Some(pair) = Pair::managed(TWO_OWNERS, ALL_TABLES).await? else {
         return Ok(());
     };
     let (replica, node) = (&pair.replica, &pair.harness.node);
