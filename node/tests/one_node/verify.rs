@@ -134,6 +134,8 @@ async fn a_verification_waits_for_a_recopy() -> Result<()> {
     locker.sql("DELETE FROM a").await?;
     locker.sql("BEGIN; LOCK a").await?;
     node.run("replica recopy r1 public.a").await?;
+    node.until("replica show r1", |it| it["state"] == "copying")
+        .await?;
     node.run("replica verify r1 --wait 100ms # 3: PGC-V02 … still being copied again")
         .await?;
     let unlock = locker.sql("SELECT pg_sleep(1); COMMIT");
