@@ -12,8 +12,8 @@ pub(super) const ENABLED: &str = "FROM pg_event_trigger WHERE evtenabled <> 'D' 
 /// The condition for triggers that fire with `session_replication_role = replica`.
 pub(super) const FIRES_ON_REPLICA: &str = "evtenabled IN ('A', 'R')";
 
-/// Disables one trigger. If another of our sessions has disabled it too, PostgreSQL waits for that transaction, and fails with
-/// "tuple concurrently updated" if it commits. A lock would avoid the repetition, but any role could hold that lock.
+/// Disables one trigger, in at most 10 attempts. If another of our sessions has disabled it too, PostgreSQL waits for that
+/// transaction, and fails with "tuple concurrently updated" if it commits. A lock would avoid that, but any role could hold it.
 const DISABLE: &str = "BEGIN FOR attempts_left IN REVERSE 9..0 LOOP BEGIN ALTER EVENT TRIGGER %I DISABLE; EXIT; \
      EXCEPTION WHEN internal_error THEN IF attempts_left = 0 THEN RAISE; END IF; END; END LOOP; END";
 

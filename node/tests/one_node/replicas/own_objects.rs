@@ -129,7 +129,7 @@ async fn copied_statistics_and_range_types_are_replicated_objects_on_each_major(
     statistics_and_range_types_follow(&Pair::of(WITH_STATISTICS, "").await?).await
 }
 
-/// With such a role, the constructors of a range type keep the role as their owner.
+/// If the replica's role is not a superuser, it remains the owner of a range type's constructors.
 #[tokio::test(flavor = "multi_thread")]
 async fn statistics_and_range_types_follow_without_a_superuser_on_each_major() -> Result<()> {
     match Pair::managed(WITH_STATISTICS, "").await? {
