@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import zlib
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -31,6 +32,9 @@ MEMORY_FREE_BYTES_MIN = 8 << 30
 POSTGRES_TUNABLES = "glibc.malloc.hugetlb=1:glibc.malloc.trim_threshold=67108864:glibc.malloc.mmap_threshold=16777216"
 # Tests with this suffix also run on the other major versions of PostgreSQL.
 EACH_MAJOR = "_on_each_major"
+# These run in both halves, as do the unit tests: the checks of the sources, the manual and the earlier releases.
+SUITES_IN_BOTH_HALVES = ("tidy", "commands")
+PREFIX_IN_BOTH_HALVES = "released::"
 
 
 @dataclass
@@ -58,9 +62,10 @@ class Outcome:
     status: str
     group: str
     test: str
+    cpu_seconds: float = 0
 
     def __str__(self) -> str:
-        return f"{self.seconds:7.1f} s  {self.status:7} {self.group:16} {self.test}"
+        return f"{self.seconds:7.1f} s {self.cpu_seconds:6.1f} s CPU  {self.status:7} {self.group:16} {self.test}"
 
 
 def say(text: object) -> None:
@@ -110,7 +115,15 @@ def divide(suites: list[Group], rules: Path) -> list[Group]:
     return groups + remaining
 
 
-def plan(options: argparse.Namespace) -> list[Group]:
+def is_in_half(half: str, suite: Suite, test: str, repetition: int = 0) -> bool:
+    """Assigns a test by its name, so that new tests move no others. Its repetitions alternate between the halves."""
+    if ":" in suite.name or suite.name in SUITES_IN_BOTH_HALVES or test.startswith(PREFIX_IN_BOTH_HALVES):
+        return True
+    return half in ("both", str((zlib.crc32(test.encode()) + repetition) % 2 + 1))
+
+
+def select(options: argparse.Namespace) -> list[Group]:
+    """Returns a group for each suite, with the tests that the options name."""
     suites = read_suites(options.artifacts)
     if options.package:
         suites = [suite for suite in suites if suite.package in options.package and ":" not in suite.name]
@@ -118,15 +131,30 @@ def plan(options: argparse.Namespace) -> list[Group]:
     for suite in suites:
         tests = [test for test in list_tests(suite) if options.only in test]
         selected.append(Group(suite.name, suite, [t for t in tests if not any(skip in t for skip in options.skip)]))
-    groups = divide(selected, options.groups)
+    return selected
+
+
+def plan(selected: list[Group], options: argparse.Namespace, half: str) -> list[Group]:
+    """Returns the groups of a half, in starting order."""
+    halved = [Group(it.name, it.suite, [t for t in it.tests if is_in_half(half, it.suite, t)]) for it in selected]
+    groups = divide(halved, options.groups)
     # These groups take about a minute. Start them before the unit tests, which are shorter and fill the last gaps.
     at = next((index for index, group in enumerate(groups) if ":" in group.name), len(groups))
     groups[at:at] = [
-        Group(f"{whole.name}@{label}", whole.suite, [t for t in whole.tests if EACH_MAJOR in t], (label, directory))
-        for label, directory in options.also_on
+        Group(
+            f"{whole.name}@{label}",
+            whole.suite,
+            [test for test in whole.tests if EACH_MAJOR in test and is_in_half(half, whole.suite, test, repetition)],
+            (label, directory),
+        )
+        for repetition, (label, directory) in enumerate(options.also_on, start=1)
         for whole in selected
     ]
     return [group for group in groups if group.tests]
+
+
+def count_tests(groups: list[Group]) -> int:
+    return sum(len(group.tests) for group in groups)
 
 
 class Process:
@@ -155,16 +183,19 @@ class Process:
                 preexec_fn=os.setpgrp,  # noqa: PLW1509 (this program has one thread)
             )
         self.size = 0
+        self.cpu_seconds = self.reported_cpu_seconds = 0.0
 
     def output(self) -> str:
         return self.path.read_text(errors="replace")
 
     def poll(self) -> bool:
         """Reports the tests that have ended since the last call. Returns whether the process has exited."""
-        has_exited = self.child.poll() is not None
+        # Check without reaping, because the CPU time disappears with the process.
+        has_exited = os.waitid(os.P_PID, self.child.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
         size = self.path.stat().st_size
         if size != self.size or has_exited:
             self.size = size
+            self.cpu_seconds = read_cpu_seconds(self.child.pid)
             self.read_outcomes(has_exited)
         if not has_exited:
             self.check_duration()
@@ -184,6 +215,8 @@ class Process:
             status = re.search(r"(ok|FAILED|ignored)(?:, .*)?\s*\Z", printed)
             now = time.monotonic()
             outcome = Outcome(now - self.test_started, status[1] if status else "ABORTED", self.group.name, test)
+            outcome.cpu_seconds = self.cpu_seconds - self.reported_cpu_seconds
+            self.reported_cpu_seconds = self.cpu_seconds
             self.outcomes.append(outcome)
             self.test_started, self.is_reported_slow = now, False
             say(outcome)
@@ -202,6 +235,10 @@ class Process:
         """Kills the process group. The harness's watchdogs then stop the servers, which have their own groups."""
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.child.pid, signal.SIGKILL)
+
+    def stop(self) -> None:
+        """Kills whatever is left of the process group, and reaps the process."""
+        self.kill()
         self.child.wait()
 
     def failure(self) -> str | None:
@@ -213,6 +250,15 @@ class Process:
             return None
         summary = f"{self.group.name} exited with {self.child.returncode}"
         return "\n    ".join([summary + (f", and {missing} tests did not start" if missing else ""), *failed])
+
+
+def read_cpu_seconds(pid: int) -> float:
+    """Returns the CPU time of a process and of the descendants that it has reaped, or 0 on a system without /proc."""
+    if sys.platform != "linux":
+        return 0
+    # After the command's name, the 12th to 15th fields are utime, stime, cutime and cstime.
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
+    return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
 
 
 def find_start(test: str, output: str) -> re.Match[str] | None:
@@ -247,7 +293,7 @@ def run(groups: list[Group], jobs: int, log: Path) -> list[str]:
                     running.append(Process(group, Path(directory, str(index))))
                 time.sleep(POLL_SECONDS)
                 for process in [process for process in running if process.poll()]:
-                    process.kill()
+                    process.stop()
                     running.remove(process)
                     outcomes += process.outcomes
                     failures += filter(None, [finish(process, log)])
@@ -255,7 +301,7 @@ def run(groups: list[Group], jobs: int, log: Path) -> list[str]:
                     timeline.append(f"{end - start:7.1f} s  from {start:4.0f} to {end:4.0f} s  {process.group.name}")
         finally:
             for process in running:
-                process.kill()
+                process.stop()
     if len(outcomes) > SLOWEST_LISTED:
         slowest = sorted(outcomes, key=lambda outcome: -outcome.seconds)[:SLOWEST_LISTED]
         say("\n".join(["", "processes:", *timeline, "", "slowest tests:", *map(str, slowest), ""]))
@@ -272,6 +318,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--groups", type=Path, default=Path(__file__).with_name("test-groups.txt"))
     parser.add_argument("--only", default="", help="run only the tests whose name contains this text")
     parser.add_argument("--skip", action="append", default=[], help="omit the tests whose name contains this text")
+    parser.add_argument("--half", choices=("1", "2", "both"), default="both", help="run only this half of the tests")
     parser.add_argument("--package", action="append", help="run only the integration tests of this package")
     parser.add_argument(
         "--also-on",
@@ -300,9 +347,13 @@ def main() -> None:
     if os.access(MEMORY_DIRECTORY, os.W_OK) and shutil.disk_usage(MEMORY_DIRECTORY).free >= MEMORY_FREE_BYTES_MIN:
         os.environ.setdefault("PGCAPTURE_TEST_POSTGRES_DIR", MEMORY_DIRECTORY)
     os.environ.setdefault("PGCAPTURE_TEST_POSTGRES_TUNABLES", POSTGRES_TUNABLES)
-    groups = plan(options)
+    selected = select(options)
+    groups = plan(selected, options, options.half)
     if not groups:
         sys.exit("error: no test matches")
+    if left_out := count_tests(plan(selected, options, "both")) - count_tests(groups):
+        with Path(f"{options.log}.log").open("a") as log:
+            log.write(f"tests in the other half: {left_out}\n")
     failures = run(groups, options.jobs, options.log)
     if failures:
         sys.exit("\n  ".join(["failed:", *failures]))

@@ -170,9 +170,10 @@ cargo_steps() {
 installation_steps() {
     local name
     local -A started
-    start_job step "tests of the Python client" python_client_tests >"$logs/client" 2>&1
+    start_job half_step 2 "tests of the Python client" python_client_tests >"$logs/client" 2>&1
     started[client]=$job
-    start_job step "tests of the alerts, the dashboard and the Helm chart" operations_tests >"$logs/operations" 2>&1
+    start_job half_step 1 "tests of the alerts, the dashboard and the Helm chart" operations_tests \
+        >"$logs/operations" 2>&1
     started[operations]=$job
     for name in client operations; do
         await_job "${started[$name]}" || has_failed=true
@@ -192,15 +193,15 @@ test_steps() {
     beside[cargo-steps]=$job
     if ! $fast; then
         # These two sets use one core at most, so the Rust tests do not wait for them.
-        start_job step "tests of the packages" package_tests "$target/$profile/pgcapture" >"$logs/packages" 2>&1
+        start_job half_step 2 "tests of the packages" package_tests "$target/$profile/pgcapture" >"$logs/packages" 2>&1
         beside[packages]=$job
-        start_job step "tests of the console" console_tests >"$logs/console" 2>&1
+        start_job half_step 2 "tests of the console" console_tests >"$logs/console" 2>&1
         beside[console]=$job
         names+=(packages console)
         installation_steps
     fi
     start_job step "tests: unit, property, contract, end to end, examples" \
-        run_binaries tests --skip "$quickstart_test" "${other_majors[@]}" "$@"
+        run_binaries tests --half "$half" --skip "$quickstart_test" "${other_majors[@]}" "$@"
     await_job "$job" || has_failed=true
     say "waiting for the steps that ran beside the tests; their output follows"
     for name in "${names[@]}"; do
@@ -219,7 +220,7 @@ skipped_tests() {
 
 # print_counts: prints the skipped tests and the totals of all runs; returns 1 when no test ran.
 print_counts() {
-    local passed failed ignored skipped
+    local passed failed ignored skipped other_half
     skipped_tests
     skipped=$(skipped_tests | wc -l)
     read -r passed failed ignored < <(
@@ -229,6 +230,11 @@ print_counts() {
     )
     # Rust's test harness has counted the skipped tests as passed.
     passed=$((passed - skipped))
+    other_half=$(sed -n 's/^tests in the other half: //p' "$logs/tests.log")
+    if [[ -n $other_half ]]; then
+        printf 'skipped: %d tests that run with --half %d\n' "$other_half" $((3 - half))
+        skipped=$((skipped + other_half))
+    fi
     printf 'tests: %d passed, %d failed, %d skipped, %d ignored, in %d s\n' \
         "$passed" "$failed" "$skipped" "$ignored" "$SECONDS"
     ((passed > 0))
@@ -260,16 +266,19 @@ report() {
 }
 
 run_tests() {
-    local majors=() fast=false has_failed=false left_out=() major job build_job lint_job
+    local majors=() fast=false half=both has_failed=false left_out=() major job build_job lint_job
     while (($# > 0)); do
         case $1 in
             --pg) IFS=, read -r -a majors <<<"${2:-}"; shift ;;
             --pg=*) IFS=, read -r -a majors <<<"${1#*=}" ;;
+            --half) half=${2:-}; shift ;;
+            --half=*) half=${1#*=} ;;
             --fast) fast=true ;;
-            *) fail 2 "unknown option for test: $1" "use --pg 14,16,17,18,19 or --fast" ;;
+            *) fail 2 "unknown option for test: $1" "use --pg 14,16,17,18,19, --half or --fast" ;;
         esac
-        shift
+        shift || break
     done
+    [[ $half =~ ^(1|2|auto|both)$ ]] || fail 2 "unknown half \"$half\"" "use --half 1, 2, auto or both"
     for major in "${majors[@]}"; do major_version "$major" >/dev/null; done
 
     install_missing
@@ -278,6 +287,8 @@ run_tests() {
     chmod 755 "$passing_majors"
     touch "$logs/tests.log"
     trap ended EXIT
+    choose_half
+    [[ $half == both ]] || set_next_half "$half"
 
     step "scripts" check_scripts
     step "format" cargo fmt --all --check
@@ -304,4 +315,5 @@ run_tests() {
         await_job "$job" || has_failed=true
     done
     report
+    [[ $half == both ]] || set_next_half $((3 - half))
 }
