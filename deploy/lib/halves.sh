@@ -35,18 +35,22 @@ is_slow_machine() {
 
 # Replaces `auto` in `half`. Without an earlier run, the commit decides, so that new machines run both halves too.
 choose_half() {
-    local first second
+    local samples=4 total_ms=0 sample ms
     [[ $half == auto ]] || return 0
-    first=$(initdb_cpu_ms)
-    second=$(initdb_cpu_ms)
-    if ! is_slow_machine $((first < second ? first : second)); then
+    # The speed of a shared machine varies from second to second.
+    for ((sample = 0; sample < samples; sample++)); do
+        ms=$(initdb_cpu_ms)
+        total_ms=$((total_ms + ms))
+    done
+    ms=$((total_ms / samples))
+    if ! is_slow_machine "$ms"; then
         half=both
     elif [[ -s $next_half_file ]]; then
         half=$(<"$next_half_file")
     else
         half=$((16#$(git rev-parse --short=8 HEAD 2>/dev/null || echo 0) % 2 + 1))
     fi
-    say "initdb took $first and $second ms of CPU time: running with --half $half"
+    say "initdb took $ms ms of CPU time: running with --half $half"
 }
 
 # set_next_half HALF: a run names its own half at its start and the other half when it has passed, so a half that
