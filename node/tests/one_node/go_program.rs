@@ -85,6 +85,7 @@ impl GoSetup {
         );
         node.run(&format!("source add {SOURCE} --log {log}"))
             .await?;
+        node.until_state(SOURCE, "following").await?;
         Ok(node)
     }
 }

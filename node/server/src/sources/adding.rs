@@ -119,6 +119,9 @@ impl Sources {
         if !definition.has_database() {
             let source = self.follow(definition).await?;
             self.commit_options(options).await?;
+            if source.origin == Origin::Command {
+                self.wait_for_first_status(&source.name).await;
+            }
             return Ok(source);
         }
         self.check_login(&definition).await?;

@@ -109,7 +109,7 @@ impl Sources {
     }
 
     /// Waits briefly until an agent with the source's current definition is reading or reports a
-    /// problem.
+    /// problem. For a source without a database, waits until its change log is open.
     ///
     /// Returns immediately once another node owns the source, because only the owner knows its
     /// status.
@@ -120,6 +120,11 @@ impl Sources {
             owner.is_some_and(|owner| owner != self.node)
         };
         let wait = async {
+            if self.get(name).is_ok_and(|source| !source.has_database()) {
+                let mut logs = self.logs.changes();
+                drop(logs.wait_for(|_| self.logs.is_usable(name)).await);
+                return;
+            }
             let mut running = self.running.subscribe();
             let is_for_it = |all: &BTreeMap<String, Running>| {
                 let state = self.consensus.state();

@@ -101,7 +101,7 @@ impl Sources {
             _ if source.paused => PAUSED,
             _ if is_blocked => AgentState::Blocked.as_str(),
             None if status.diagnostic.is_some() => AgentState::Retrying.as_str(),
-            None if !source.has_database() => AgentState::Following.as_str(),
+            None if self.follows_open_log(source) => AgentState::Following.as_str(),
             _ => status.state.as_str(),
         };
         (word, status)
@@ -134,8 +134,12 @@ impl Sources {
         let status = running.get(&source.name).map(|it| it.handle.status());
         let state = status.map(|status| status.borrow().state);
         let is_read = matches!(state, Some(AgentState::Following | AgentState::CatchingUp));
-        let is_followed = !source.has_database() && self.logs.is_usable(&source.name);
-        (is_read || is_followed) && !source.paused
+        (is_read || self.follows_open_log(source)) && !source.paused
+    }
+
+    /// Returns whether another program writes the source's change log, and this node has opened it.
+    fn follows_open_log(&self, source: &Source) -> bool {
+        !source.has_database() && self.logs.is_usable(&source.name)
     }
 
     /// Returns whether the source has no agent that measures its retained WAL.

@@ -202,6 +202,25 @@ async fn the_log_backend_is_validated_before_anything_is_created() {
 }
 
 #[tokio::test]
+async fn a_source_that_follows_a_topic_is_starting_until_the_topic_is_open() {
+    let consensus = Arc::<FakeConsensus>::default();
+    let (_folder, sources) = sources(&consensus);
+    let raise = |to| Command::RaiseProtocol {
+        to,
+        nodes: [].into(),
+    };
+    consensus.apply((2..=5).map(raise));
+    let section = SourceSection {
+        log: "follow:pulsar://broker/shop".parse().ok(),
+        ..SourceSection::default()
+    };
+    let definition = Definition::new("shop", section, "", Origin::Command).unwrap();
+    consensus.apply([Command::add(definition.record)]);
+    let (state, _) = sources.status(&sources.get("shop").unwrap());
+    assert_eq!(state, "starting");
+}
+
+#[tokio::test]
 async fn a_change_log_is_not_moved_to_a_topic_with_another_writer() {
     let consensus = Arc::<FakeConsensus>::default();
     let (_folder, sources) = sources(&consensus);
