@@ -93,6 +93,8 @@ async fn the_log_waits_for_a_crashed_broker() {
     let readers = Arc::new(Readers::default());
     let log = open_for(&url, Arc::<Readers>::clone(&readers)).await;
     write(&log, Epoch(1), 1..=20).await;
+    // Without a consumer that lags, the restarted broker may delete what `mail` has acknowledged.
+    readers.set("audit", 1);
     readers.set("mail", 10);
     let mut reader = log.open_reader(Start::Latest).await.unwrap();
     let fault = async {
