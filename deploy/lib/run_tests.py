@@ -32,9 +32,8 @@ MEMORY_FREE_BYTES_MIN = 8 << 30
 POSTGRES_TUNABLES = "glibc.malloc.hugetlb=1:glibc.malloc.trim_threshold=67108864:glibc.malloc.mmap_threshold=16777216"
 # Tests with this suffix also run on the other major versions of PostgreSQL.
 EACH_MAJOR = "_on_each_major"
-# These run in both halves, as do the unit tests: the checks of the sources, the manual and the earlier releases.
-SUITES_IN_BOTH_HALVES = ("tidy", "commands")
-PREFIX_IN_BOTH_HALVES = "released::"
+# The only unit tests that start Kafka, ClickHouse or S3. Unlike the others, they are divided between the halves.
+SLOW_UNIT_TESTS = "lib:pgcapture_sinks"
 
 
 @dataclass
@@ -117,7 +116,8 @@ def divide(suites: list[Group], rules: Path) -> list[Group]:
 
 def is_in_half(half: str, suite: Suite, test: str, repetition: int = 0) -> bool:
     """Assigns a test by its name, so that new tests move no others. Its repetitions alternate between the halves."""
-    if ":" in suite.name or suite.name in SUITES_IN_BOTH_HALVES or test.startswith(PREFIX_IN_BOTH_HALVES):
+    is_unit_test = ":" in suite.name and suite.name != SLOW_UNIT_TESTS
+    if is_unit_test or suite.name == "tidy" or test.startswith("released::"):
         return True
     return half in ("both", str((zlib.crc32(test.encode()) + repetition) % 2 + 1))
 
