@@ -94,7 +94,7 @@ build_tests() {
 # run_binaries NAME OPTIONS…: runs the test binaries with run_tests.py, and saves their output for the counts.
 run_binaries() {
     local jobs=5
-    # Fewer tests keep a slow machine busy, and each of them stays further from its timeouts.
+    # Four tests are enough to keep a slow machine busy, and they time out less easily than five.
     [[ $half == both ]] || jobs=4
     python3 deploy/lib/run_tests.py "$logs/artifacts.json" "$logs/$1" --jobs "${PGCAPTURE_TEST_JOBS:-$jobs}" "${@:2}"
 }
