@@ -89,6 +89,7 @@ pub async fn copy(
             what: format!("publication {publication} contains none of the selected tables"),
         });
     }
+    target.add_unused(&mut source, &mut plan).await?;
     target.check(&mut source, &plan).await?;
     target.adapt(&mut source, &mut plan).await?;
     let config = &options.source;

@@ -1,7 +1,8 @@
 //! The SQL and external programs for the initial copy of a logical replica.
 //!
 //! In order of use: `preflight`, `source_checks` and `encoding` run the checks. `snapshot` takes the source snapshot and
-//! finds its position. `tables` lists the tables to copy. `programs` and `archive` dump the schema.
+//! finds its position. `tables` lists the tables to copy, and `unused` adds objects that later DDL may need.
+//! `programs` and `archive` dump the schema.
 //! `guarded` keeps the owners' code from running as the replica's role while the schema is restored,
 //! and `superuser_code` finds the objects for which that is impossible. `column_order` keeps the order
 //! of inherited columns, and `key_order` that of indexes and foreign keys.
@@ -33,6 +34,7 @@ mod superuser_statements;
 mod tables;
 mod target;
 mod trial;
+mod unused;
 mod whole;
 
 pub use self::{

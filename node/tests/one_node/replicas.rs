@@ -29,6 +29,7 @@ mod schema;
 mod schema_check;
 mod spares;
 mod stand_ins;
+mod unused_objects;
 mod views;
 mod warnings;
 

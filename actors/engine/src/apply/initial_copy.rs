@@ -23,6 +23,7 @@ mod queue;
 
 mod script;
 mod superuser_statements;
+mod unused;
 
 pub use self::{
     archive::{ObjectId, RequiredObjects, choose, choose_all},
@@ -38,4 +39,5 @@ pub use self::{
         without_tablespaces,
     },
     superuser_statements::SuperuserStatement,
+    unused::{ReplicaCatalog, UnusedChoice, UnusedKind, UnusedObject},
 };

@@ -32,6 +32,7 @@ pub const ALL: &[&ErrorCode] = &[
     &OTHER_WRITERS,
     &OPEN_TRANSACTION,
     &OPENS_SCHEMA,
+    &UNUSED_OMITTED,
 ];
 
 pub const NO_TOOLS: ErrorCode = ErrorCode {
@@ -307,4 +308,13 @@ pub const OPENS_SCHEMA: ErrorCode = ErrorCode {
            each function in it that PUBLIC may execute. If the replica's role owns the schema, the source's DDL can also \
            rename it.",
     next: "move the objects that must stay private to another schema, or leave that schema's tables out with --tables",
+};
+
+pub const UNUSED_OMITTED: ErrorCode = ErrorCode {
+    code: "PGC-I30",
+    title: "the replica will lack an object that later DDL may need",
+    text: "The source has an extension, enum, sequence or routine that no captured table uses yet, and the initial copy \
+           cannot create it on the replica. The replica can halt when a migration first uses it in a captured table.",
+    next: "if a migration may use the object, install the extension on the replica in the same schema as on the source, or \
+           rename the replica's conflicting object",
 };

@@ -118,8 +118,13 @@ pub async fn preflight(
         )),
         Err(error) => Finding::failed(error.error_code(), error.to_string()),
     });
-    let plan = read_plan(&mut on_source, scope).await?;
+    let mut plan = read_plan(&mut on_source, scope).await?;
     findings.push(summarize_plan(&plan, &scope.publication));
+    let omitted = plan.add_unused(&mut on_source, &mut on_replica).await?;
+    if !omitted.is_empty() {
+        let text = format!("not copied: {}", listed(&omitted));
+        findings.push(Finding::warning(&codes::UNUSED_OMITTED, text));
+    }
     let obstacles = whole::obstacles(&mut on_source, &mut on_replica, &plan).await?;
     for error in obstacles.errors {
         findings.push(Finding::failed(error.error_code(), error.to_string()));

@@ -154,6 +154,18 @@ impl Target {
         self.run(&sql).await.map_err(CopyError::on_target(doing))
     }
 
+    /// Adds the objects to the plan that later DDL may need, and that the replica accepts.
+    pub async fn add_unused(
+        &mut self,
+        source: &mut Connection,
+        plan: &mut Plan,
+    ) -> Result<(), CopyError> {
+        // The preflight checks have warned of the omitted objects.
+        plan.add_unused(source, &mut self.connection)
+            .await
+            .map(drop)
+    }
+
     /// Checks that the replica has no conflicting objects and has everything that the schema
     /// requires.
     ///
@@ -406,15 +418,13 @@ pub(super) async fn connect(config: &Config) -> Result<Connection, CopyError> {
     connected.map_err(CopyError::on_target("connect"))
 }
 
-/// Returns a message that names the plan's relations that already exist. Ignores the objects of an unfinished copy,
-/// which are recreated, and the members of an installed extension unless the copy would replace their rows.
-pub(super) async fn conflicting_relations(
+/// Returns a query for the OIDs of the objects that an unfinished copy has created.
+pub(super) async fn unfinished_objects_sql(
     connection: &mut Connection,
-    plan: &Plan,
-) -> Result<Option<String>, PgError> {
+) -> Result<&'static str, PgError> {
     let has_marks = "SELECT to_regclass('pgcapture.copies') IS NOT NULL";
     let has_marks: bool = connection.query_value(has_marks, &[]).await?;
-    let ours = if has_marks {
+    Ok(if has_marks {
         // The relation of a composite type and the sequence of an identity column are parts of a listed object.
         // So are the members of an extension.
         "WITH RECURSIVE parts (catalog, part) AS (SELECT unnest(catalogs), unnest(objects) FROM pgcapture.copies \
@@ -422,7 +432,16 @@ pub(super) async fn conflicting_relations(
          WHERE deptype IN ('i', 'e')) SELECT part FROM parts"
     } else {
         "SELECT 0::oid"
-    };
+    })
+}
+
+/// Returns a message that names the plan's relations that already exist. Ignores the objects of an unfinished copy,
+/// which are recreated, and the members of an installed extension unless the copy would replace their rows.
+pub(super) async fn conflicting_relations(
+    connection: &mut Connection,
+    plan: &Plan,
+) -> Result<Option<String>, PgError> {
+    let ours = unfinished_objects_sql(connection).await?;
     let names: Vec<String> = plan.created.iter().map(sql_name).collect();
     let copied = Vec::from_iter(plan.tables.iter().map(|it| sql_name(&it.name)));
     let sql = format!(

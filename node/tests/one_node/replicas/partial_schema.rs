@@ -66,7 +66,7 @@ async fn ddl_on_omitted_objects_changes_nothing_on_each_major() -> Result<()> {
     let schema = format!(
         "{DONE}; CREATE SCHEMA other; CREATE TABLE other.t (id int PRIMARY KEY, v numeric); \
          CREATE TABLE t (id int PRIMARY KEY, v numeric, k int CONSTRAINT fk REFERENCES other.t); \
-         INSERT INTO t VALUES (1, 1.5); CREATE SCHEMA empty; CREATE VIEW v AS TABLE t; CREATE TYPE e AS ENUM (); \
+         INSERT INTO t VALUES (1, 1.5); CREATE SCHEMA empty; CREATE VIEW v AS TABLE t; CREATE TYPE e AS (); \
          CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END'; \
          CREATE TRIGGER touch BEFORE UPDATE ON t EXECUTE FUNCTION touch(); CREATE POLICY p ON t; \
          CREATE SCHEMA extensions; CREATE EXTENSION pg_buffercache VERSION '1.2'; \
@@ -86,7 +86,7 @@ async fn ddl_on_omitted_objects_changes_nothing_on_each_major() -> Result<()> {
         "ALTER EXTENSION pg_buffercache UPDATE; CREATE STATISTICS moved.s ON id, v FROM moved.old",
         "CREATE EXTENSION citext SCHEMA extensions; ALTER TABLE done ADD note extensions.citext",
         "SET ROLE app; ALTER SCHEMA public OWNER TO app",
-        "CREATE VIEW w AS TABLE v; ALTER TYPE e ADD VALUE 'a'",
+        "CREATE VIEW w AS TABLE v; ALTER TYPE e ADD ATTRIBUTE a int",
         "SET search_path = empty, public; CREATE TABLE first (id int PRIMARY KEY); INSERT INTO first VALUES (7)",
     ] {
         source.session("postgres").await?.sql(statement).await?;
