@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgcapture_config::check_interval::CheckInterval;
+use pgcapture_config::check_interval::{CheckInterval, RowCheck};
 use pgcapture_engine::{checkpoint::Checkpoint, lsn::Lsn};
 use pgcapture_proto::admin::v1::{CopyProgress, FollowerProgress, Replica, ReplicaDefinition};
 use schemars::JsonSchema;
@@ -106,7 +106,7 @@ impl CopyView {
 impl FollowerView {
     fn new(progress: FollowerProgress, definition: &ReplicaDefinition) -> Self {
         let applied = progress.applied;
-        let interval = |setting: &str, default: CheckInterval| match setting {
+        let interval = |setting: &str, default: &dyn ToString| match setting {
             "" => default.to_string(),
             setting => setting.to_owned(),
         };
@@ -114,8 +114,8 @@ impl FollowerView {
             tables: definition.tables.clone(),
             on_conflict: definition.on_conflict.clone(),
             whole_schema: definition.whole_schema,
-            schema_check: interval(&definition.schema_check, CheckInterval::SCHEMA_DEFAULT),
-            row_check: interval(&definition.row_check, CheckInterval::ROW_DEFAULT),
+            schema_check: interval(&definition.schema_check, &CheckInterval::SCHEMA_DEFAULT),
+            row_check: interval(&definition.row_check, &RowCheck::default()),
             rows_checked_at: time_text(progress.rows_checked_at),
             copy: progress.copy.map(CopyView::from),
             applied: applied.map(|at| Checkpoint::new(Lsn(at.lsn), at.seq).to_string()),

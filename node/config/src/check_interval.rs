@@ -1,10 +1,11 @@
-//! The setting that controls how often a logical replica's schema or rows are compared with its source's.
+//! The settings that control how often a logical replica's schema or rows are compared with its source's.
 
 use std::{fmt, ops::RangeInclusive, str::FromStr, time::Duration};
 
 use crate::units::Span;
 
 const OFF: &str = "off";
+const AUTO: &str = "auto";
 const INTERVALS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(30 * 24);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,8 +16,6 @@ pub enum CheckInterval {
 
 impl CheckInterval {
     pub const SCHEMA_DEFAULT: Self = Self::Every(Duration::from_mins(5));
-    /// The row check reads all tables of the source, so the user must choose it.
-    pub const ROW_DEFAULT: Self = Self::Off;
 
     /// Parses a stored setting. A value that only a later release accepts counts as `default`.
     #[must_use]
@@ -50,9 +49,57 @@ impl fmt::Display for CheckInterval {
     }
 }
 
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RowCheck {
+    /// Compares only the tables whose rows can differ although every change was applied.
+    #[default]
+    Auto,
+    AllTables(CheckInterval),
+}
+
+impl RowCheck {
+    pub const OFF: Self = Self::AllTables(CheckInterval::Off);
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the row check needs an interval from 1s to 30d with one unit, such as 90m, or the word auto or off"
+)]
+pub struct InvalidRowCheck;
+
+impl FromStr for RowCheck {
+    type Err = InvalidRowCheck;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.parse() {
+            Ok(interval) => Ok(Self::AllTables(interval)),
+            Err(InvalidCheckInterval) if text == AUTO => Ok(Self::Auto),
+            Err(InvalidCheckInterval) => Err(InvalidRowCheck),
+        }
+    }
+}
+
+impl fmt::Display for RowCheck {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Auto => formatter.write_str(AUTO),
+            Self::AllTables(interval) => interval.fmt(formatter),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_row_check_accepts_auto() {
+        for text in ["auto", "off", "90m"] {
+            assert_eq!(text.parse::<RowCheck>().unwrap().to_string(), text);
+        }
+        assert_eq!("on".parse::<RowCheck>(), Err(InvalidRowCheck));
+        assert_eq!("auto".parse::<CheckInterval>(), Err(InvalidCheckInterval));
+    }
 
     #[test]
     fn the_setting_is_off_or_an_interval_within_its_limits() {

@@ -5,6 +5,7 @@
 //! is its row count and the sum of its row hashes. Unlike XOR, a sum detects a row that is present
 //! three times. The rows of ranges that differ are then merged in hash order.
 
+pub mod at_risk;
 mod differing;
 mod report;
 pub mod row_check;

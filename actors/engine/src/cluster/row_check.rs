@@ -12,7 +12,7 @@ use crate::{
     lsn::PgTime,
 };
 
-/// Option that holds the interval between rounds, or `off`. It is unset for the default.
+/// Option that holds the interval between rounds, `auto` or `off`. It is unset for the default.
 pub(super) const SETTING: &str = "row-check";
 /// Option that holds the text of [`DifferingTables`].
 const DIFFERENCES: &str = "row-differences";
@@ -59,7 +59,7 @@ impl State {
         let count = |result| found.tables.iter().filter(|it| it.result == result).count();
         if has_all_tables {
             let names = found.tables.iter().map(|it| &it.name);
-            differing.complete(names, count(VerifyResult::Different));
+            differing.complete(names, Some(count(VerifyResult::Different)));
         }
         let text = differing.to_text();
         let mut options = vec![(DIFFERENCES, text.as_deref())];
@@ -90,9 +90,14 @@ impl State {
         self.replica_update(replica, &options)
     }
 
+    /// Returns the spec change that stores why the check fails. `None` ends that warning.
     #[must_use]
-    pub fn record_row_check_failure(&self, replica: &str, cause: &str) -> Option<SpecChange> {
-        self.replica_update(replica, &[(FAILURE, Some(cause))])
+    pub fn record_row_check_failure(
+        &self,
+        replica: &str,
+        cause: Option<&str>,
+    ) -> Option<SpecChange> {
+        self.replica_update(replica, &[(FAILURE, cause)])
     }
 
     /// Returns the spec change that ends the warning for tables whose rows are about to be replaced.
@@ -132,7 +137,7 @@ mod tests {
             reports: vec![report("a", VerifyResult::Different)],
         };
         let end = RoundEnd {
-            different_count: 1,
+            different_count: Some(1),
             failure: Some("b is locked".to_owned()),
         };
         let change = state.record_slice("r1", &slice, Some(&end), PgTime(7));

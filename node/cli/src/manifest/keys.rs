@@ -4,7 +4,7 @@ use std::{fmt::Display, str::FromStr, time::Duration};
 
 use pgcapture_actors::postgres;
 use pgcapture_config::{
-    check_interval::CheckInterval,
+    check_interval::{CheckInterval, RowCheck},
     config::{default_publication, default_slot},
     source_options::check_option,
     units::{Percent, Rate, Size, Span},
@@ -64,7 +64,7 @@ const REPLICA: &[(&str, Convert)] = &[
         choice(it, &ConflictRule::ALL.map(ConflictRule::as_str))
     }),
     (key::SCHEMA_CHECK, parsed::<CheckInterval>),
-    (key::ROW_CHECK, parsed::<CheckInterval>),
+    (key::ROW_CHECK, parsed::<RowCheck>),
     (key::KIND, |it| {
         choice(it, &["standby", "source", "logical"])
     }),

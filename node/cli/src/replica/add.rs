@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use pgcapture_api::replica::ReplicaView;
 use pgcapture_config::{
-    check_interval::CheckInterval,
+    check_interval::{CheckInterval, RowCheck},
     units::{Rate, Span},
 };
 use pgcapture_proto::admin::v1::{
@@ -69,11 +69,12 @@ pub struct AddArgs {
     /// How often to compare the replica's schema with the source's, from 1s to 30d, or `off` (default: 5m).
     #[arg(long, value_name = "INTERVAL", requires = "follow", conflicts_with_all = DUMP_SOURCE_OPTIONS)]
     schema_check: Option<CheckInterval>,
-    /// How often to compare the replica's rows with the source's, from 1s to 30d, or `off` (default: off).
+    /// How often to compare the replica's rows with the source's, from 1s to 30d, or `auto` or `off` (default: auto).
     ///
-    /// Each check reads all replicated tables in both databases.
+    /// With an interval, each check reads all replicated tables in both databases. `auto` compares only the tables that
+    /// replication may not preserve exactly, such as those with generated columns.
     #[arg(long, value_name = "INTERVAL", requires = "follow", conflicts_with_all = DUMP_SOURCE_OPTIONS)]
-    row_check: Option<CheckInterval>,
+    row_check: Option<RowCheck>,
     /// Do not wait for the initial copy to finish.
     #[arg(long, requires = "follow")]
     detach: bool,
@@ -153,7 +154,6 @@ pub(crate) const FOLLOWER: &str = "follower";
 
 pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
     let max_lag = args.max_lag.map_or(0, |span| span.0.as_micros());
-    let interval = |it: Option<CheckInterval>| it.map(|it| it.to_string()).unwrap_or_default();
     let definition = ReplicaDefinition {
         name: args.name,
         source: args.source,
@@ -169,8 +169,8 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
         tables: args.tables,
         whole_schema: args.whole_schema,
         on_conflict: args.on_conflict.map_or("", OnConflict::as_str).to_owned(),
-        schema_check: interval(args.schema_check),
-        row_check: interval(args.row_check),
+        schema_check: args.schema_check.map_or_default(|it| it.to_string()),
+        row_check: args.row_check.map_or_default(|it| it.to_string()),
     };
     let mut client = connect::replicas(global).await?;
     let request = AddReplicaRequest {

@@ -3,7 +3,7 @@
 
 use clap::{ArgGroup, Args};
 use pgcapture_api::replica::{RecopyView, ReplicaView, SkipView};
-use pgcapture_config::check_interval::CheckInterval;
+use pgcapture_config::check_interval::{CheckInterval, RowCheck};
 use pgcapture_proto::admin::v1::{ChangeReplicaRequest, RecopyTablesRequest, SkipChangeRequest};
 
 use super::add::OnConflict;
@@ -31,11 +31,12 @@ pub struct SetArgs {
     /// How often to compare the replica's schema with the source's, from 1s to 30d, or `off`.
     #[arg(long, value_name = "INTERVAL", group = "settings")]
     schema_check: Option<CheckInterval>,
-    /// How often to compare the replica's rows with the source's, from 1s to 30d, or `off`.
+    /// How often to compare the replica's rows with the source's, from 1s to 30d, or `auto` or `off`.
     ///
-    /// Each check reads all replicated tables in both databases. `off` also ends a warning about rows that differ.
+    /// With an interval, each check reads all replicated tables in both databases. `auto` compares only the tables that
+    /// replication may not preserve exactly, such as those with generated columns. `off` also ends a warning about rows that differ.
     #[arg(long, value_name = "INTERVAL", group = "settings")]
-    row_check: Option<CheckInterval>,
+    row_check: Option<RowCheck>,
 }
 
 pub(super) async fn skip(global: &Global, name: String) -> Result<(), Failure> {

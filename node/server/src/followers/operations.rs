@@ -11,7 +11,7 @@ use pgcapture_actors::{
 };
 use pgcapture_config::{
     check::{Check, CheckSeverity},
-    check_interval::CheckInterval,
+    check_interval::{CheckInterval, RowCheck},
 };
 use pgcapture_engine::{
     cluster::{
@@ -41,11 +41,11 @@ pub struct AddedFollower {
     pub follower: Option<Follower>,
 }
 
-/// New intervals for the periodic checks. `None` keeps a setting, and `Some(None)` selects its default.
+/// New settings for the periodic checks. `None` keeps a setting, and `Some(None)` selects its default.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckSettings {
     pub schema: Option<Option<CheckInterval>>,
-    pub rows: Option<Option<CheckInterval>>,
+    pub rows: Option<Option<RowCheck>>,
 }
 
 impl CheckSettings {
@@ -55,10 +55,10 @@ impl CheckSettings {
     }
 }
 
-fn stored(interval: Option<CheckInterval>) -> CheckSetting {
+fn stored<T: Copy + PartialEq + ToString>(setting: Option<T>, off: T) -> CheckSetting {
     CheckSetting {
-        text: interval.map(|it| it.to_string()),
-        is_off: interval == Some(CheckInterval::Off),
+        text: setting.map(|it| it.to_string()),
+        is_off: setting == Some(off),
     }
 }
 
@@ -206,7 +206,8 @@ impl Followers {
         }
         self.sources.wait_for_protocol(PROTOCOL_JOB_SPECS).await;
         let state = self.state();
-        let (schema, rows) = (checks.schema.map(stored), checks.rows.map(stored));
+        let schema = checks.schema.map(|it| stored(it, CheckInterval::Off));
+        let rows = checks.rows.map(|it| stored(it, RowCheck::OFF));
         let change = state.set_checks(name, schema.as_ref(), rows.as_ref())?;
         self.sources.change_spec(Some(change)).await
     }

@@ -3,7 +3,6 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use pgcapture_actors::{log::ChangeLog, postgres::Config};
-use pgcapture_config::check_interval::CheckInterval;
 use pgcapture_engine::{
     cluster::{Follower, State},
     slot::history::History,
@@ -34,8 +33,8 @@ impl Default for CheckPermits {
 
 /// The parts of the cluster state whose change discards a check's progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Conditions {
-    setting: CheckInterval,
+struct Conditions<S> {
+    setting: S,
     /// A switchover changes both databases, and compares them itself.
     is_switching: bool,
     incarnation: u16,
@@ -51,12 +50,12 @@ pub(super) struct CheckedReplica {
 }
 
 impl CheckedReplica {
-    /// Runs `check` with the interval that `setting` returns, and restarts it when the conditions change. Returns when the node
+    /// Runs `check` with the value that `setting` returns, and restarts it when the conditions change. Returns when the node
     /// shuts down.
-    pub(super) async fn run<F: Future<Output = Infallible>>(
+    pub(super) async fn run<S: Copy + PartialEq, F: Future<Output = Infallible>>(
         &self,
-        setting: fn(&State, &str) -> CheckInterval,
-        check: impl Fn(Duration) -> F,
+        setting: fn(&State, &str) -> S,
+        check: impl Fn(S) -> F,
     ) {
         let Follower { name, source, .. } = &self.follower;
         let conditions = |state: &State| Conditions {
@@ -68,12 +67,9 @@ impl CheckedReplica {
         loop {
             let current = conditions(&self.state());
             let changed = states.wait_for(|state| conditions(state) != current);
-            let is_closed = match current.setting {
-                CheckInterval::Every(interval) if !current.is_switching => tokio::select! {
-                    changed = changed => changed.is_err(),
-                    never = check(interval) => match never {},
-                },
-                CheckInterval::Every(_) | CheckInterval::Off => changed.await.is_err(),
+            let is_closed = tokio::select! {
+                changed = changed => changed.is_err(),
+                never = check(current.setting), if !current.is_switching => match never {},
             };
             if is_closed {
                 return;

@@ -2,18 +2,21 @@
 //!
 //! [`pgcapture_engine::apply::verify::row_check`] makes the decisions.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
 use pgcapture_actors::{
     apply::Upstream as _,
     causes::with_causes,
     clock,
     log::gate::{Gate, GateGuard},
+    postgres::verify::at_risk_tables,
     verify::{ReplicaContext, Snapshots, compare_slice},
 };
+use pgcapture_config::check_interval::{CheckInterval, RowCheck};
 use pgcapture_engine::{
     apply::verify::{
         VerifyResult,
+        at_risk::{AtRiskSelection, INTERVAL_MIN},
         row_check::{LAG_MAX, Round, Slice, pause_before_round},
     },
     cluster::SpecChange,
@@ -21,6 +24,7 @@ use pgcapture_engine::{
         ErrorCode,
         apply::{ROWS_DIFFER, ROWS_UNCHECKED},
     },
+    excerpt::short_list,
     lsn::Lsn,
 };
 use tokio::{
@@ -36,6 +40,12 @@ use super::{
 
 /// Pause while the replica is not ready for a comparison, or a verification is running.
 const READY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The default check waits this long at first, so that it adds no load to a restart or to the end of an initial copy.
+const DEFAULT_START_DELAY: Duration = Duration::from_mins(5);
+
+/// Maximum number of tables that a log line names.
+const NAMED_MAX: usize = 10;
 
 /// The outcome of an attempt to run a slice.
 enum Attempt {
@@ -55,7 +65,7 @@ pub(super) struct RowWatch {
 impl RowWatch {
     /// Runs until the future is dropped or the node shuts down.
     pub(super) async fn run(self) {
-        let watch = |interval| self.watch(interval);
+        let watch = |setting| self.watch(setting);
         self.replica.run(row_check, watch).await;
     }
 
@@ -63,17 +73,94 @@ impl RowWatch {
         &self.replica.follower.name
     }
 
-    async fn watch(&self, interval: Duration) -> Infallible {
+    async fn watch(&self, setting: Option<RowCheck>) -> Infallible {
+        if setting.is_none() {
+            sleep(DEFAULT_START_DELAY).await;
+        }
+        match setting.unwrap_or_default() {
+            RowCheck::Auto => self.watch_at_risk().await,
+            RowCheck::AllTables(CheckInterval::Every(interval)) => self.watch_all(interval).await,
+            RowCheck::AllTables(CheckInterval::Off) => pending().await,
+        }
+    }
+
+    fn pause_before_round(&self, interval: Duration) -> Duration {
         let last_end = self.replica.state().rows_checked_at(self.name());
-        sleep(pause_before_round(interval, last_end, clock::now())).await;
+        pause_before_round(interval, last_end, clock::now())
+    }
+
+    async fn watch_all(&self, interval: Duration) -> Infallible {
+        sleep(self.pause_before_round(interval)).await;
         loop {
-            self.run_round(interval).await;
+            self.run_round(Round::default(), interval).await;
             sleep(interval).await;
         }
     }
 
-    async fn run_round(&self, interval: Duration) {
-        let mut round = Round::default();
+    async fn watch_at_risk(&self) -> Infallible {
+        let mut reported = Vec::new();
+        loop {
+            let AtRiskSelection {
+                compared,
+                oversized,
+                interval,
+            } = self.select_at_risk().await;
+            if oversized != reported && !oversized.is_empty() {
+                tracing::warn!(
+                    replica = self.name(),
+                    tables = short_list(&oversized, NAMED_MAX, ", "),
+                    next = "set an interval with --row-check, or run `pgcapture replica verify`",
+                    "the default row check omits tables that can differ, because they are too large"
+                );
+            }
+            reported = oversized;
+            let pause = self.pause_before_round(interval);
+            if compared.is_empty() {
+                let state = self.replica.state();
+                self.store(state.record_row_check_failure(self.name(), None))
+                    .await;
+                sleep(INTERVAL_MIN).await;
+            } else if pause.is_zero() {
+                self.run_round(Round::of_at_risk(compared), interval).await;
+                sleep(interval).await;
+            } else {
+                sleep(pause.min(INTERVAL_MIN)).await;
+            }
+        }
+    }
+
+    /// Retries until the source's catalog has been read.
+    async fn select_at_risk(&self) -> AtRiskSelection {
+        let mut failures = Round::of_at_risk([].into());
+        loop {
+            while self.replica.lag_while_following().is_none() {
+                sleep(READY_POLL_INTERVAL).await;
+            }
+            let started = Instant::now();
+            match Box::pin(self.read_at_risk()).await {
+                Ok(selection) => return selection,
+                Err(cause) => self.record_failure(&mut failures, &cause, started).await,
+            }
+            sleep(failures.pause(INTERVAL_MIN)).await;
+        }
+    }
+
+    async fn read_at_risk(&self) -> Result<AtRiskSelection, String> {
+        let CheckedReplica {
+            follower, upstream, ..
+        } = &self.replica;
+        let source = upstream.config().map_err(|error| with_causes(&error))?;
+        let (publication, has_all_tables) = (upstream.publication(), follower.tables.is_empty());
+        let tables = at_risk_tables(&source, &publication, has_all_tables).await;
+        let (mut tables, is_held) = (
+            tables.map_err(|error| with_causes(&error))?,
+            holds(follower),
+        );
+        tables.retain(|table| is_held(&table.name));
+        Ok(AtRiskSelection::of(tables))
+    }
+
+    async fn run_round(&self, mut round: Round, interval: Duration) {
         loop {
             let pause = match self.try_slice(&mut round).await {
                 Attempt::RoundEnded => return,
@@ -182,7 +269,7 @@ impl RowWatch {
         let (state, replica) = (self.replica.state(), self.name());
         if state.row_check_failure(replica).is_none()
             && self
-                .store(state.record_row_check_failure(replica, cause))
+                .store(state.record_row_check_failure(replica, Some(cause)))
                 .await
         {
             self.warn(&ROWS_UNCHECKED, cause);

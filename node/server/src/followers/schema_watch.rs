@@ -4,7 +4,7 @@
 //! replica, or every way in which the same text can mean something else. [`pgcapture_engine::apply::drift`] makes the
 //! decisions.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, future::pending, time::Duration};
 
 use pgcapture_actors::{
     apply::Upstream as _,
@@ -17,6 +17,7 @@ use pgcapture_actors::{
         schema_check::CheckSession,
     },
 };
+use pgcapture_config::check_interval::CheckInterval;
 use pgcapture_engine::{
     apply::{
         drift::{Drift, DriftTracker},
@@ -64,11 +65,18 @@ pub(super) struct SchemaWatch {
 impl SchemaWatch {
     /// Runs until the future is dropped or the node shuts down.
     pub(super) async fn run(self) {
-        let watch = |interval| self.watch(interval);
+        let watch = |setting| self.watch(setting);
         self.replica.run(schema_check, watch).await;
     }
 
-    async fn watch(&self, interval: Duration) -> Infallible {
+    async fn watch(&self, setting: CheckInterval) -> Infallible {
+        match setting {
+            CheckInterval::Every(interval) => self.watch_every(interval).await,
+            CheckInterval::Off => pending().await,
+        }
+    }
+
+    async fn watch_every(&self, interval: Duration) -> Infallible {
         let mut progress = Progress::default();
         loop {
             sleep(progress.tracker.pause(interval, self.has_warning())).await;

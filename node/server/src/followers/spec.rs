@@ -1,7 +1,7 @@
 //! A validated logical replica definition, with the password split out of its URL.
 
 use pgcapture_actors::{copy::Scope, postgres};
-use pgcapture_config::check_interval::CheckInterval;
+use pgcapture_config::check_interval::{CheckInterval, RowCheck};
 use pgcapture_engine::{
     cluster::{Follower, Source, State, check_name},
     dump::TableName,
@@ -100,6 +100,7 @@ pub(super) fn schema_check(state: &State, replica: &str) -> CheckInterval {
     CheckInterval::stored(state.schema_check(replica), CheckInterval::SCHEMA_DEFAULT)
 }
 
-pub(super) fn row_check(state: &State, replica: &str) -> CheckInterval {
-    CheckInterval::stored(state.row_check(replica), CheckInterval::ROW_DEFAULT)
+/// Returns `None` if the user has not chosen a setting, or one that only a later release accepts.
+pub(super) fn row_check(state: &State, replica: &str) -> Option<RowCheck> {
+    state.row_check(replica)?.parse().ok()
 }

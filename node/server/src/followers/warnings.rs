@@ -1,7 +1,7 @@
 //! The warnings of a logical replica that applies changes, but differs or may differ from its source.
 
 use pgcapture_actors::agent::Diagnostic;
-use pgcapture_config::check_interval::CheckInterval;
+use pgcapture_config::check_interval::{CheckInterval, RowCheck};
 use pgcapture_engine::{
     apply::upgrade::listed,
     cluster::{Follower, State},
@@ -80,6 +80,6 @@ fn differing_rows(state: &State, replica: &str) -> Option<Diagnostic> {
 fn unchecked_rows(state: &State, replica: &str) -> Option<Diagnostic> {
     let cause = state.row_check_failure(replica)?;
     let text = format!("its rows cannot be compared with its source's: {cause}");
-    (row_check(state, replica) != CheckInterval::Off)
+    (row_check(state, replica) != Some(RowCheck::OFF))
         .then(|| warning(&ROWS_UNCHECKED, replica, text))
 }

@@ -1,8 +1,8 @@
 //! A replica warns while its rows are known to differ from its source's, and can look for such rows periodically.
 
-use std::fs;
+use std::{fs, time::Duration};
 
-use pgcapture_harness::{Result, until};
+use pgcapture_harness::{Result, until, until_within};
 
 use super::pair::Pair;
 
@@ -71,12 +71,52 @@ async fn a_generated_column_that_the_replica_computes_differently_is_reported_on
     fs::write(&file, manifest.replace(line, ""))?;
     node.run(&format!(
         "apply -f {}
-         replica show r1 # schema 5m, rows off
+         replica show r1 # schema 5m, rows auto
          replica set r1 --row-check 31d # 2: from 1s to 30d",
         file.display()
     ))
     .await
     .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_default_check_compares_only_the_tables_at_risk_on_each_major() -> Result<()> {
+    let at_risk = "CREATE FUNCTION f(int) RETURNS int IMMUTABLE RETURN 1; \
+         CREATE TABLE g (id int PRIMARY KEY, v int GENERATED ALWAYS AS (f(id)) STORED); \
+         CREATE TABLE huge (LIKE g INCLUDING ALL); INSERT INTO g VALUES (1); INSERT INTO huge VALUES (1); \
+         CREATE OR REPLACE FUNCTION f(int) RETURNS int IMMUTABLE RETURN 2; \
+         CREATE TABLE oids (id int PRIMARY KEY, v regclass[]); \
+         CREATE TABLE parts (id int PRIMARY KEY) PARTITION BY LIST (id); CREATE TABLE part PARTITION OF parts DEFAULT; \
+         INSERT INTO parts VALUES (1)";
+    let pair = Pair::of(&format!("{SCHEMA}; {at_risk}"), "--ddl off").await?;
+    let (source, node) = (&pair.harness.server, &pair.harness.node);
+    pair.follow("").await?;
+    pair.replica.sql("DELETE FROM a; DELETE FROM b").await?;
+    node.run("replica verify r1 --tables b # 3: PGC-V01")
+        .await?;
+    source
+        .sql(
+            "INSERT INTO oids VALUES (1, '{a}'); TRUNCATE part; \
+             UPDATE pg_class SET relpages = 2000000 WHERE relname = 'huge'",
+        )
+        .await?;
+    node.run("replica set r1 --row-check auto").await?;
+    // The check confirms the differences after a minute.
+    let warning = until_within("the check", Duration::from_mins(3), async || {
+        match node.json("replica show r1").await {
+            Ok(it) if it["follower"]["rows_checked_at"].is_string() => {
+                Ok(it["trouble"].to_string())
+            }
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await?;
+    let tables = "in public.b, public.g, public.oids, public.parts\"";
+    assert!(warning.contains(tables), "{warning}");
+    let log = node.log();
+    let is_omission = |line: &str| line.contains("too large") && line.contains("public.huge");
+    assert!(log.lines().any(is_omission), "{log}");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -59,15 +59,15 @@ impl DifferingTables {
         }
     }
 
-    /// Records that all tables of the replica have been compared, and how many of them differed.
+    /// Records the replica's current tables, and how many of them differ if all have been compared.
     pub fn complete<'a>(
         &mut self,
         tables: impl IntoIterator<Item = &'a TableName>,
-        different_count: usize,
+        different_count: Option<usize>,
     ) {
         let existing = BTreeSet::from_iter(tables);
         self.tables.retain(|it| existing.contains(it));
-        self.has_more &= different_count > self.tables.len();
+        self.has_more &= different_count.is_none_or(|count| count > self.tables.len());
     }
 }
 
@@ -102,7 +102,7 @@ mod tests {
             report("a", VerifyResult::Repaired),
             report("b", VerifyResult::Unknown),
         ]);
-        differing.complete(&["a", "b", "c"].map(TableName::public), 0);
+        differing.complete(&["a", "b", "c"].map(TableName::public), Some(0));
         let text = r#"{"tables":[{"schema":"public","table":"b"},{"schema":"public","table":"c"}],"has_more":false}"#;
         assert_eq!(differing, DifferingTables::parse(text));
         assert_eq!(differing.to_string(), "public.b, public.c");
@@ -116,13 +116,15 @@ mod tests {
         let names = Vec::from_iter(all(VerifyResult::Equal).into_iter().map(|it| it.name));
         let mut differing = DifferingTables::default();
         differing.record(&all(VerifyResult::Different));
-        differing.complete(&names, names.len());
+        differing.complete(&names, Some(names.len()));
         assert!(differing.to_text().unwrap().len() <= OPTION_VALUE_BYTES_MAX);
         assert!(differing.to_string().ends_with("and more tables"));
         differing.record(&all(VerifyResult::Equal));
         assert_eq!(differing.to_string(), "some tables");
         assert_eq!(differing, DifferingTables::parse("damaged"));
-        differing.complete(&names, 0);
+        differing.complete(&names, None);
+        assert!(differing.has_more);
+        differing.complete(&names, Some(0));
         assert!(differing.is_empty());
     }
 }

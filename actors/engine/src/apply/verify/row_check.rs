@@ -1,6 +1,6 @@
 //! Decides in which order the periodic row check compares a replica's tables, and when it gives up on one.
 //!
-//! A *round* compares every table once. It consists of *slices*, each with its own pair of snapshots, so that no snapshot
+//! A *round* compares each of its tables once. It consists of *slices*, each with its own pair of snapshots, so that no snapshot
 //! gets old and an interruption repeats only one table.
 
 use std::{
@@ -34,6 +34,10 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_mins(1);
 /// A slice that fails may have paused the replica all the time. The next pause is at least this many times as long.
 const FAILURE_PAUSE_FACTOR: u32 = 6;
 
+/// The pause after a failed slice of a round that the user has not asked for. A slice can pause the replica, and a long batch
+/// job on the source should cause no warning.
+const DEFAULT_CHECK_FAILURE_PAUSE: Duration = Duration::from_mins(10);
+
 /// Minimum pause before a difference is confirmed. The node needs some seconds to notice a truncated partition, for example,
 /// and then corrects the replica itself.
 const CONFIRMATION_PAUSE_MIN: Duration = Duration::from_secs(15);
@@ -53,7 +57,8 @@ pub struct Slice {
 /// The result of a complete round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoundEnd {
-    pub different_count: usize,
+    /// `None` if the round has covered only some tables.
+    pub different_count: Option<usize>,
     /// Describes the tables that could not be compared.
     pub failure: Option<String>,
 }
@@ -67,6 +72,8 @@ enum TableProgress {
 
 #[derive(Debug, Default)]
 pub struct Round {
+    /// The tables to compare. `None` stands for all.
+    scope: Option<BTreeSet<TableName>>,
     tables: BTreeMap<TableName, TableProgress>,
     failure_count: u32,
     /// How long the latest slice took, if it has failed as a whole.
@@ -91,6 +98,15 @@ pub fn pause_before_round(interval: Duration, last_end: Option<PgTime>, now: PgT
 }
 
 impl Round {
+    /// Returns a round of the default check, which compares only `tables`.
+    #[must_use]
+    pub fn of_at_risk(tables: BTreeSet<TableName>) -> Self {
+        Self {
+            scope: Some(tables),
+            ..Self::default()
+        }
+    }
+
     /// Returns the tables that the next slice should compare. Those that have failed come first, because a table that is
     /// often truncated can be compared only right after the snapshot.
     pub fn pending<T>(&self, mut tables: Vec<T>, name: impl Fn(&T) -> &TableName) -> Vec<T> {
@@ -102,7 +118,11 @@ impl Round {
     /// Returns the number of failed attempts, or `None` if the round is done with the table.
     fn attempts(&self, table: &TableName) -> Option<u8> {
         match self.tables.get(table) {
-            None => Some(0),
+            None => self
+                .scope
+                .as_ref()
+                .is_none_or(|it| it.contains(table))
+                .then_some(0),
             Some(TableProgress::Failed { count, .. }) => {
                 Some(*count).filter(|count| *count < TABLE_ATTEMPTS_MAX)
             }
@@ -158,7 +178,7 @@ impl Round {
             }
         }
         RoundEnd {
-            different_count,
+            different_count: self.scope.is_none().then_some(different_count),
             failure: (!failed.is_empty()).then(|| short_list(&failed, NAMED_MAX, "; ")),
         }
     }
@@ -188,6 +208,9 @@ impl Round {
     /// Returns the pause before the next slice.
     #[must_use]
     pub fn pause(&self, interval: Duration) -> Duration {
+        if self.scope.is_some() && self.is_failing() {
+            return DEFAULT_CHECK_FAILURE_PAUSE;
+        }
         let interval = interval.max(self.failed_after.saturating_mul(FAILURE_PAUSE_FACTOR));
         match (self.is_confirming, self.is_retrying) {
             (true, _) => interval.clamp(CONFIRMATION_PAUSE_MIN, RETRY_PAUSE_MAX),
@@ -234,10 +257,23 @@ mod tests {
         assert_eq!(pending(&round, &all), ["b"]);
         let end = round.record(&mut slice(&all, &[("b", VerifyResult::Equal)]));
         let expected = RoundEnd {
-            different_count: 0,
+            different_count: Some(0),
             failure: Some("public.busy: locked".to_owned()),
         };
         assert_eq!(end, Some(expected));
+    }
+
+    #[test]
+    fn the_default_check_covers_only_its_tables_and_retries_slowly() {
+        let (mut round, all) = (
+            Round::of_at_risk([TableName::public("b")].into()),
+            ["a", "b"],
+        );
+        assert_eq!(pending(&round, &all), ["b"]);
+        assert_eq!(round.record_failure("timeout", Duration::ZERO), None);
+        assert_eq!(round.pause(HOUR), DEFAULT_CHECK_FAILURE_PAUSE);
+        let end = round.record(&mut slice(&all, &[("b", VerifyResult::Equal)]));
+        assert_eq!(end.unwrap().different_count, None);
     }
 
     #[test]
@@ -251,7 +287,7 @@ mod tests {
             ("passing", VerifyResult::Equal),
         ];
         let mut second = slice(&all, &results);
-        assert_eq!(round.record(&mut second).unwrap().different_count, 1);
+        assert_eq!(round.record(&mut second).unwrap().different_count, Some(1));
         assert_eq!(second.reports.len(), 2);
     }
 
