@@ -198,7 +198,7 @@ test_steps() {
         # These two sets use one core at most, so the Rust tests do not wait for them.
         start_job half_step 2 "tests of the packages" package_tests "$target/$profile/pgcapture" >"$logs/packages" 2>&1
         beside[packages]=$job
-        start_job half_step 2 "tests of the console" console_tests >"$logs/console" 2>&1
+        start_job half_step 1 "tests of the console" console_tests >"$logs/console" 2>&1
         beside[console]=$job
         names+=(packages console)
         installation_steps
