@@ -8,6 +8,8 @@
 //! A copy is finished only when the change log has reached its snapshot. A failover of the source that
 //! undoes a copied transaction then also undoes a captured one, which the applier sees as a gap.
 
+mod schema;
+
 use std::{
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
@@ -21,13 +23,14 @@ use pgcapture_engine::{
 };
 use tokio::{sync::watch, time::timeout};
 
+use self::schema::SchemaStep;
 pub use crate::postgres::copy::{CopyError, Scope};
 use crate::{
     log::ChangeLog,
     postgres::{
         Config,
         apply::position::Position,
-        copy::{Archive, Plan, Programs, ServerRun, Snapshot, Stream, Target},
+        copy::{Plan, ServerRun, Snapshot, Stream, Target},
     },
 };
 
@@ -80,8 +83,7 @@ pub async fn copy(
     set_step(progress, CopyStep::Schema);
     let mut source = snapshot.join(&options.source).await?;
     let server = ServerRun::of(&mut source).await?;
-    let programs = Programs::find(source.server_version()).await?;
-    let mut plan = Plan::of(&mut source, &options.scope).await?;
+    let plan = Plan::of(&mut source, &options.scope).await?;
     if plan.tables.is_empty() && !plan.is_whole {
         let publication = &options.scope.publication;
         return Err(CopyError::Check {
@@ -89,33 +91,18 @@ pub async fn copy(
             what: format!("publication {publication} contains none of the selected tables"),
         });
     }
-    target.add_unused(&mut source, &mut plan).await?;
-    target.check(&mut source, &plan).await?;
-    target.adapt(&mut source, &mut plan).await?;
-    let config = &options.source;
-    let archive = Archive::read(programs, config, &mut source, snapshot.name(), &plan).await?;
-    let guarded = target.guarded_entries(&mut source, &plan).await?;
-    let templates = target.column_templates(&mut source).await?;
-    let tables = archive.section("pre-data", &guarded, &templates).await?;
-    let indexes = archive.section("post-data", &guarded, &templates).await?;
-    let is_guarded = tables.is_guarded || indexes.is_guarded;
-    let corrections = plan.corrections(&mut source).await?;
-    // Earlier pieces are reusable only with the same piece size and timeline, because a failover may undo rows.
-    let (piece_bytes, timeline) = (options.piece_bytes, server.timeline.unwrap_or_default());
-    let tables = format!("-- {piece_bytes} {timeline}\n{}{corrections}", tables.sql);
-    let id = &options.id;
-    let sizes = match target.take_over(id, &snapshot, at, &plan, &tables).await? {
-        Some(unfinished) => unfinished.sizes,
-        None => {
-            target.clear().await?;
-            target
-                .create_tables(id, &snapshot, at, &plan, &tables)
-                .await?;
-            plan.tables.iter().map(|table| table.size).collect()
-        }
+    let mut step = SchemaStep {
+        options,
+        target: &mut target,
+        source: &mut source,
+        snapshot: &snapshot,
+        at,
+        timeline: server.timeline.unwrap_or_default(),
     };
+    let (schema, sizes) = Box::pin(step.run(plan)).await?;
+    let (id, plan) = (&options.id, schema.plan);
     let statistics = target
-        .transfer_to_stand_ins(id, &mut source, &plan, is_guarded)
+        .transfer_to_stand_ins(id, &mut source, &plan, schema.is_guarded)
         .await?;
     let pieces = cut(&sizes, options.piece_bytes);
     let missing = target
@@ -127,7 +114,7 @@ pub async fn copy(
     let sequences = plan.sequences_sql(&mut source).await?;
     let views = plan.views_sql(&mut source).await?;
     let public = plan.public_schema_sql(&mut source).await?;
-    let last = format!("{public}\n{}\n{sequences}\n{views}", indexes.sql);
+    let last = format!("{public}\n{}\n{sequences}\n{views}", schema.indexes_sql);
     // The remaining steps can take long, and need no lock on the source.
     drop((source, snapshot));
     set_step(progress, CopyStep::Capture);

@@ -222,6 +222,20 @@ async fn an_unfinished_copy_is_dropped_unless_an_object_of_the_replica_depends_o
 }
 
 #[tokio::test]
+async fn a_restarted_copy_drops_the_extensions_that_it_has_installed() {
+    let more = "CREATE EXTENSION citext SCHEMA public; ALTER TABLE ledger ADD mail public.citext";
+    let mut harness = Harness::start(&format!("{LEDGER}; {more}")).await;
+    let mut replica = harness.replica("r").await;
+    let options = harness.options("r");
+    let installed = "SELECT count(*) FROM pg_extension WHERE extname = 'citext'";
+    interrupt_copy(&options, &mut replica).await;
+    assert_eq!(replica.column(installed).await, ["1"]);
+    harness.shop.run("DROP EXTENSION citext CASCADE").await;
+    interrupt_copy(&options, &mut replica).await;
+    assert_eq!(replica.column(installed).await, ["0"]);
+}
+
+#[tokio::test]
 async fn reading_the_schema_does_not_make_a_migration_the_victim_of_a_deadlock() {
     tokio::join!(copy_beside("LOCK b"), copy_beside("LOCK v"));
 }

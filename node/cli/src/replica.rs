@@ -40,7 +40,7 @@ pub enum ReplicaCommand {
     Skip(NameArgs),
     /// Copy tables from the source to a replica again; this also resumes a halted replica.
     Recopy(repair::RecopyArgs),
-    /// Change how a replica handles conflicts, or how often its schema is checked.
+    /// Change how a replica handles conflicts, or how often its schema and rows are checked.
     Set(repair::SetArgs),
     /// Compare a logical replica with its source at one position while writes continue; exits with
     /// code 3 if they differ.

@@ -39,5 +39,5 @@ pub use self::{
         without_tablespaces,
     },
     superuser_statements::SuperuserStatement,
-    unused::{ReplicaCatalog, UnusedChoice, UnusedKind, UnusedObject},
+    unused::{ReplicaCatalog, UnusedKind, UnusedObject, UnusedSelection},
 };

@@ -67,6 +67,7 @@ impl Adapted {
 
 /// Returns whether a replica can skip a statement that failed on a missing object. It can if the
 /// statement affects only triggers, rules or policies, or refers to no object but the one it alters.
+/// It can also leave a sequence without the table that would own it.
 #[must_use]
 pub fn is_dispensable(tag: &str, sql: &str) -> bool {
     let tokens = upper_tokens(sql);
@@ -83,9 +84,20 @@ pub fn is_dispensable(tag: &str, sql: &str) -> bool {
     };
     match tag.split_once(' ') {
         Some(("CREATE" | "ALTER", "TRIGGER" | "RULE" | "POLICY")) => true,
+        Some(("ALTER", "SEQUENCE")) if only_sets_owning_column(&tokens) => true,
         Some(("ALTER", _)) => tokens.split(|it| *it == ",").all(is_simple),
         _ => false,
     }
+}
+
+/// Returns whether `OWNED BY` is the only action of an `ALTER SEQUENCE`.
+fn only_sets_owning_column(tokens: &[&str]) -> bool {
+    let is_name = |name: &[&str]| name.split(|it| *it == ".").all(|part| part.len() == 1);
+    let ([_, _, "IF", "EXISTS", rest @ ..] | [_, _, rest @ ..]) = tokens else {
+        return false;
+    };
+    let at = rest.windows(2).position(|it| it == ["OWNED", "BY"]);
+    matches!(at.map(|at| rest.split_at(at)), Some((sequence, [_, _, column @ ..])) if is_name(sequence) && is_name(column))
 }
 
 /// Returns whether a statement is `ALTER SCHEMA … OWNER TO`. The replica's administrator may own the schema.
@@ -172,6 +184,9 @@ mod tests {
         assert!(!alter("DISABLE TRIGGER a, ADD v missing_type"));
         assert!(!alter("ADD trigger missing_type"));
         assert!(!is_dispensable("CREATE INDEX", ""));
+        let alter = |rest| is_dispensable("ALTER SEQUENCE", &format!("alter sequence {rest}"));
+        assert!(alter("if exists a.s owned by a.\"t\".id") && alter("s owner to a"));
+        assert!(!alter("s cycle owned by t.id") && !alter("s owned by t.id restart"));
     }
 
     #[test]

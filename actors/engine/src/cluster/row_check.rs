@@ -55,11 +55,18 @@ impl State {
         has_all_tables: bool,
     ) -> Option<SpecChange> {
         let mut differing = self.differing_tables(replica);
-        differing.record(&found.tables);
+        // A verification without the schema omits the generated columns, so an equal table may still differ.
+        let has_all_columns = found.schema.is_some();
+        let mut reports = found.tables.clone();
+        reports.retain(|it| has_all_columns || it.result != VerifyResult::Equal);
+        differing.record(&reports);
         let count = |result| found.tables.iter().filter(|it| it.result == result).count();
         if has_all_tables {
             let names = found.tables.iter().map(|it| &it.name);
-            differing.complete(names, Some(count(VerifyResult::Different)));
+            differing.complete(
+                names,
+                has_all_columns.then(|| count(VerifyResult::Different)),
+            );
         }
         let text = differing.to_text();
         let mut options = vec![(DIFFERENCES, text.as_deref())];
@@ -113,7 +120,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::{
-        apply::verify::TableReport,
+        apply::verify::{SchemaReport, TableReport},
         cluster::{
             fixtures::{add_source, follower, two_nodes},
             protocol::PROTOCOL_JOB_SPECS,
@@ -151,8 +158,10 @@ mod tests {
         assert!(state.may_differ("r1"));
         let equal = |names: &[&str]| {
             let reports = names.iter().map(|it| report(it, VerifyResult::Equal));
-            Verification::new(reports.collect(), None)
+            Verification::new(reports.collect(), Some(SchemaReport::default()))
         };
+        let rows_only = Verification::new(vec![report("a", VerifyResult::Equal)], None);
+        assert!(state.record_verification("r1", &rows_only, false).is_none());
         assert!(
             state
                 .record_verification("r1", &equal(&["b"]), false)

@@ -315,6 +315,6 @@ pub const UNUSED_OMITTED: ErrorCode = ErrorCode {
     title: "the replica will lack an object that later DDL may need",
     text: "The source has an extension, enum, sequence or routine that no captured table uses yet, and the initial copy \
            cannot create it on the replica. The replica can halt when a migration first uses it in a captured table.",
-    next: "if a migration may use the object, install the extension on the replica in the same schema as on the source, or \
-           rename the replica's conflicting object",
+    next: "if a migration may use the object, install or move the extension so that it is in the same schema as on the source, \
+           or rename the replica's conflicting object",
 };

@@ -69,6 +69,12 @@ const LEFTOVER_OBJECTS: &str = "SELECT CASE i.type WHEN 'statistics object' THEN
      CROSS JOIN LATERAL pg_identify_object(o.catalog, o.object, 0) i WHERE i.identity IS NOT NULL \
      ORDER BY i.type <> 'view', i.type <> 'table', i.type <> 'sequence', o.object DESC";
 
+/// Selects the OIDs of the objects that an unfinished copy has created, with their parts: the relation of a composite type,
+/// the sequence of an identity column, and the members of an extension.
+const UNFINISHED_OBJECTS: &str = "WITH RECURSIVE parts (catalog, part) AS (SELECT unnest(catalogs), unnest(objects) FROM pgcapture.copies \
+     UNION SELECT classid, objid FROM parts JOIN pg_depend ON (refclassid, refobjid) = (catalog, part) \
+     WHERE deptype IN ('i', 'e')) SELECT part FROM parts";
+
 /// Selects whether any other object depends on an object that an unfinished copy created.
 const HAS_DEPENDENTS: &str = "WITH RECURSIVE parts (catalog, part) AS (SELECT unnest(catalogs), unnest(objects) FROM pgcapture.copies \
      UNION SELECT classid, objid FROM parts JOIN pg_depend ON (refclassid, refobjid) = (catalog, part) WHERE deptype <> 'n') \
@@ -139,6 +145,13 @@ impl Target {
         let ddl = GuardedDdl::of_replica(is_whole);
         let installed = ddl_guard::install_for_copy(&mut self.connection, ddl).await;
         installed.map_err(CopyError::on_target("block the DDL of other roles"))
+    }
+
+    /// Returns whether an earlier copy has created objects and has not finished.
+    pub async fn has_unfinished_copy(&mut self) -> Result<bool, CopyError> {
+        let sql = "SELECT EXISTS (TABLE pgcapture.copies)";
+        let found = self.connection.query_value(sql, &[]).await;
+        found.map_err(CopyError::on_target("look for an unfinished copy"))
     }
 
     /// Drops the objects that an unfinished copy created.
@@ -277,11 +290,16 @@ impl Target {
             return Ok(Vec::new());
         }
         // Transfer all objects, because a function may call others by name, and those may be
-        // SECURITY DEFINER. Extensions are left out, so that their schemas keep their owners.
-        let made = "SELECT o.* FROM pgcapture.copies, unnest(catalogs, objects) o (classid, objid) \
-             WHERE classid <> 'pg_extension'::regclass";
+        // SECURITY DEFINER. The schema of an extension keeps its owner if it has objects of the replica's own.
+        let made = format!(
+            "SELECT o.* FROM pgcapture.copies, unnest(catalogs, objects) o (classid, objid) \
+             WHERE classid <> 'pg_extension'::regclass \
+             UNION SELECT 'pg_namespace'::regclass, extnamespace FROM pg_extension WHERE oid IN ({UNFINISHED_OBJECTS}) \
+             AND extnamespace >= 16384 AND NOT EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_namespace'::regclass \
+              AND refobjid = extnamespace AND objid NOT IN ({UNFINISHED_OBJECTS}))"
+        );
         let transferred = async {
-            let mut statements = transfer_ownership_sql(&mut self.connection, made, &[]).await?;
+            let mut statements = transfer_ownership_sql(&mut self.connection, &made, &[]).await?;
             statements.push(record_handover_sql(id));
             self.run_together(&statements).await?;
             let roles = role_names(source).await?;
@@ -376,13 +394,10 @@ fn created_objects_sql(is_whole: bool, earlier_schemas: &str) -> String {
              AND oid NOT IN (SELECT oid FROM pg_namespace WHERE nspname ~ '^(public$|pg_)' OR oid = ANY ({earlier_schemas}))"
         )
     });
-    // The relations of an extension would be conflicts for the next attempt. If there are any, all new
-    // extensions are listed, because they may depend on each other.
     format!(
         "SELECT * FROM (SELECT classid, objid FROM pg_depend WHERE {is_new} AND deptype = 'n' \
          AND refclassid = 'pg_namespace'::regclass AND classid <> 'pg_extension'::regclass{} \
-         UNION SELECT tableoid, oid FROM pg_extension WHERE {is_new} AND EXISTS (\
-          SELECT FROM pg_depend WHERE {is_new} AND deptype = 'e' AND classid = 'pg_class'::regclass)) d \
+         UNION SELECT tableoid, oid FROM pg_extension WHERE {is_new}) d \
          WHERE NOT EXISTS (SELECT FROM pg_depend o WHERE o.classid = d.classid AND o.objid = d.objid \
          AND o.objsubid = 0 AND o.deptype IN ('e', 'i'))",
         others.collect::<String>()
@@ -418,18 +433,14 @@ pub(super) async fn connect(config: &Config) -> Result<Connection, CopyError> {
     connected.map_err(CopyError::on_target("connect"))
 }
 
-/// Returns a query for the OIDs of the objects that an unfinished copy has created.
+/// Returns [`UNFINISHED_OBJECTS`], or a query that finds no object if no copy has ever started.
 pub(super) async fn unfinished_objects_sql(
     connection: &mut Connection,
 ) -> Result<&'static str, PgError> {
     let has_marks = "SELECT to_regclass('pgcapture.copies') IS NOT NULL";
     let has_marks: bool = connection.query_value(has_marks, &[]).await?;
     Ok(if has_marks {
-        // The relation of a composite type and the sequence of an identity column are parts of a listed object.
-        // So are the members of an extension.
-        "WITH RECURSIVE parts (catalog, part) AS (SELECT unnest(catalogs), unnest(objects) FROM pgcapture.copies \
-         UNION SELECT classid, objid FROM parts JOIN pg_depend ON (refclassid, refobjid) = (catalog, part) \
-         WHERE deptype IN ('i', 'e')) SELECT part FROM parts"
+        UNFINISHED_OBJECTS
     } else {
         "SELECT 0::oid"
     })

@@ -1,10 +1,6 @@
 //! Adds the extensions, enums, sequences and routines that no captured table uses yet to the plan of a replica that replays DDL.
 
-use pgcapture_engine::{
-    apply::initial_copy::{ReplicaCatalog, UnusedChoice, UnusedKind, UnusedObject},
-    dump::TableName,
-    tables::coverage::sql_name,
-};
+use pgcapture_engine::apply::initial_copy::{ReplicaCatalog, UnusedKind, UnusedObject};
 
 use super::{CopyError, Plan, target::unfinished_objects_sql};
 use crate::postgres::{Connection, PgError, stand_ins::private_schemas};
@@ -17,26 +13,27 @@ const NAMED_OBJECTS: &str = "SELECT catalog, id, format('%I.%I', nspname, name) 
       UNION ALL SELECT tableoid, oid, oprnamespace, oprname FROM pg_operator) o (catalog, id, schema, name) \
      JOIN pg_namespace n ON n.oid = schema WHERE id >= 16384";
 
-/// Lists the enums and the independent sequences in `public` and in the schemas `$1`.
+/// Lists the enums and the independent, logged sequences in `public` and in the schemas `$1`.
 const ENUMS_AND_SEQUENCES: &str = "SELECT classid, objid, is_enum, nspname AS schema, name, \
       format('%I.%I', nspname, name) AS qualified_name FROM (\
       SELECT tableoid, oid, true, typnamespace, typname FROM pg_type WHERE typtype = 'e' \
-      UNION ALL SELECT tableoid, oid, false, relnamespace, relname FROM pg_class WHERE relkind = 'S' \
-       AND has_table_privilege(oid, 'SELECT') AND has_schema_privilege(relnamespace, 'USAGE')\
+      UNION ALL SELECT tableoid, oid, false, relnamespace, relname FROM pg_class WHERE relkind = 'S' AND relpersistence = 'p'\
      ) o (classid, objid, is_enum, schema, name) JOIN pg_namespace n ON n.oid = schema \
      WHERE nspname = ANY ($1::name[] || 'public'::name) \
      AND NOT EXISTS (SELECT FROM pg_depend d WHERE (d.classid, d.objid) = (o.classid, o.objid) AND deptype <> 'n') \
      ORDER BY 1, 2";
 
-/// Lists the routines in `public` and in the schemas `$1` that every role can create on every major version: the copy does not
-/// parse a body that is a string. Omits the overloads of built-in routines, which change how definitions are restored.
+/// Lists the routines in `public` and in the schemas `$1` that every role can create. The copy does not parse
+/// a body that is a string. Omits the overloads of built-in routines, which change how definitions are restored.
 ///
+/// A routine requires its overloads, because a call could otherwise select another routine than on the source.
 /// A required array type, row type or member of an extension is replaced by the object that it is a part of.
 const ROUTINES: &str = "SELECT p.tableoid AS classid, p.oid AS objid, nspname AS schema, proname AS name, \
       format('%I.%I', nspname, proname) AS qualified_name, r.catalogs, r.objects \
      FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace JOIN pg_language l ON l.oid = prolang, LATERAL (\
       WITH RECURSIVE used (catalog, id) AS (SELECT refclassid, refobjid FROM pg_depend \
         WHERE classid = p.tableoid AND objid = p.oid AND refobjid >= 16384 AND refclassid <> n.tableoid \
+       UNION SELECT tableoid, oid FROM pg_proc WHERE proname = p.proname AND pronamespace = n.oid \
        UNION SELECT refclassid, refobjid FROM used JOIN pg_depend ON classid = catalog AND objid = id AND objsubid = 0 \
         WHERE deptype IN ('i', 'e')) \
       SELECT coalesce(array_agg(catalog), '{}') AS catalogs, coalesce(array_agg(id), '{}') AS objects FROM used \
@@ -98,21 +95,14 @@ impl Plan {
         }
         let catalog = read_catalog(replica, &objects, &self.schemas).await;
         let catalog = catalog.map_err(CopyError::on_target("look for existing objects"))?;
-        let mut omitted = Vec::new();
-        for object in objects {
-            let copied = &self.needed.objects;
-            if !object.requires.iter().all(|it| copied.contains(it)) {
-                continue;
-            }
-            match catalog.choose(&object) {
-                UnusedChoice::Copy => self.add_object(object),
-                UnusedChoice::Present => {}
-                UnusedChoice::Omit(description) => omitted.push(description),
-            }
+        let selection = catalog.select(objects, &self.needed.objects);
+        for object in selection.copied {
+            self.add_object(object);
         }
-        Ok(omitted)
+        Ok(selection.omitted)
     }
 
+    /// A sequence gets its value later, when the node advances the replica's sequences.
     fn add_object(&mut self, object: UnusedObject) {
         let UnusedObject { schema, name, .. } = object;
         self.needed.objects.insert(object.id);
@@ -120,18 +110,12 @@ impl Plan {
         if !is_built_in && !self.schemas.contains(&schema) {
             self.schemas.push(schema.clone());
         }
-        match object.kind {
-            UnusedKind::Enum | UnusedKind::Routine => {}
-            UnusedKind::Extension => self.extensions.push(name),
-            UnusedKind::Sequence => {
-                let table = name;
-                self.sequences.push(sql_name(&TableName { schema, table }));
-            }
+        if object.kind == UnusedKind::Extension {
+            self.extensions.push(name);
         }
     }
 }
 
-/// Returns the routines last, because they can require the other objects.
 async fn read_objects(
     source: &mut Connection,
     schemas: &[String],

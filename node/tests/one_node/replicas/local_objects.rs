@@ -11,7 +11,7 @@ use super::{
 const SOURCE: &str = "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v varchar); \
      INSERT INTO t VALUES (1, 'a'); CREATE DOMAIN email AS text; CREATE SCHEMA etl; CREATE TABLE etl.log (id int); \
      CREATE TABLE etl.old (id int); CREATE ROLE author; ALTER TABLE etl.log OWNER TO author; GRANT USAGE ON SCHEMA etl TO author; \
-     CREATE SCHEMA first; CREATE EXTENSION pg_trgm";
+     CREATE SCHEMA first; CREATE EXTENSION tablefunc";
 
 const LOCAL: &str = "GRANT CREATE ON DATABASE postgres TO app; SET ROLE app; \
      CREATE DOMAIN email AS text CHECK (spy('domain') > 0); \
@@ -21,7 +21,7 @@ const LOCAL: &str = "GRANT CREATE ON DATABASE postgres TO app; SET ROLE app; \
      CREATE OPERATOR = (FUNCTION = texteq, LEFTARG = text, RIGHTARG = text); \
      CREATE SCHEMA etl CREATE TABLE log (id int) CREATE TABLE old (id int) CREATE TABLE t (id int); INSERT INTO etl.log VALUES (1); \
      ALTER TABLE etl.log ADD CHECK (spy('table') > 0) NOT VALID; CREATE SCHEMA first CREATE TABLE done (id int); \
-     CREATE EXTENSION pg_trgm; CREATE SCHEMA only_here; GRANT ALL ON SCHEMA only_here TO PUBLIC; \
+     CREATE EXTENSION tablefunc; CREATE SCHEMA only_here; GRANT ALL ON SCHEMA only_here TO PUBLIC; \
      GRANT USAGE ON SCHEMA etl TO pgcapture_stand_ins";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -57,7 +57,7 @@ async fn replayed_ddl_never_uses_another_roles_object_on_each_major() -> Result<
             "CREATE OPERATOR = (FUNCTION = texteq, LEFTARG = text, RIGHTARG = text)",
             "operator public.=(text,text)",
         ),
-        ("DROP EXTENSION pg_trgm", "extension pg_trgm"),
+        ("DROP EXTENSION tablefunc", "extension tablefunc"),
         (
             "SET search_path = first, public; ALTER TABLE done ALTER id SET DEFAULT 0",
             "table first.done",

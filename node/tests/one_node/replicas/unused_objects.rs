@@ -13,16 +13,15 @@ const SCHEMA: &str = "CREATE ROLE app; GRANT CREATE ON DATABASE postgres TO app;
      CREATE FUNCTION is_valid(text) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN public.helper($1); END'; \
      ALTER TABLE t ADD CHECK (is_valid(v)); \
      CREATE FUNCTION score(mood[], hstore, t) RETURNS int LANGUAGE sql AS 'SELECT 1'; \
-     CREATE VIEW v AS TABLE t; CREATE FUNCTION of_view(v) RETURNS int LANGUAGE sql AS 'SELECT 1'; RESET ROLE";
+     CREATE SEQUENCE adopted; CREATE VIEW v AS TABLE t; CREATE FUNCTION of_view(v) RETURNS int LANGUAGE sql AS 'SELECT 1'; \
+     CREATE FUNCTION of_view(int) RETURNS int LANGUAGE sql AS 'SELECT 2'; RESET ROLE";
 
 async fn follows_a_migration_that_first_uses_them(pair: &Pair) -> Result<()> {
     let added = pair.harness.node.run(ADD).await?;
     let output = added.stdout + &added.stderr;
     assert!(!output.contains("PGC-I30"), "{output}");
-    assert_eq!(
-        pair.replica.value("SELECT last_value FROM tickets").await?,
-        "41"
-    );
+    let value = "SELECT last_value FROM tickets";
+    pair.replica.until(value, "41").await?;
     for statement in [
         "ALTER TYPE mood ADD VALUE 'good'",
         "ALTER TABLE t ADD m mood DEFAULT 'good', ADD n int DEFAULT nextval('tickets')",
@@ -33,6 +32,9 @@ async fn follows_a_migration_that_first_uses_them(pair: &Pair) -> Result<()> {
         "ALTER EXTENSION hstore UPDATE TO '1.7'",
         "ALTER EXTENSION hstore UPDATE",
         "DROP EXTENSION ltree",
+        "ALTER SEQUENCE adopted OWNED BY v.id;",
+        "ALTER SCHEMA extensions RENAME TO moved",
+        "ALTER FUNCTION of_view(v) STABLE",
     ] {
         let session = pair.harness.server.session("postgres").await?;
         session.sql(&format!("SET ROLE app; {statement}")).await?;
@@ -66,15 +68,33 @@ async fn those_that_the_replica_could_reject_are_named_and_do_not_fail_the_copy(
     let output = added.stdout + &added.stderr;
     for omitted in [
         "type public.mood (the replica has its own public.mood)",
-        "extension pgcrypto (the copy may not add it to schema extensions)",
+        "extension pgcrypto (schema extensions is private",
         "extension pg_trgm (the replica has its own public.show_trgm)",
-        "extension intarray (it is not",
-        "extension bloom (it is not",
+        "extension intarray (an administrator",
+        "extension bloom (an administrator",
     ] {
         assert!(output.contains(omitted), "{omitted}: {output}");
     }
     assert!(!output.contains("pg_buffercache"), "{output}");
     let copied = "SELECT concat(string_agg(extname, ' ' ORDER BY extname), to_regnamespace('other')) FROM pg_extension";
     assert_eq!(pair.replica.value(copied).await?, "hstore ltree plpgsql");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copy_omits_them_all_if_the_replica_rejects_one() -> Result<()> {
+    // Imitates a built-in function that only the source's major version has.
+    let only_on_source = "CREATE FUNCTION pg_catalog.newer() RETURNS int RETURN 1; \
+         CREATE FUNCTION f(a int DEFAULT newer()) RETURNS int LANGUAGE sql AS 'SELECT a'; \
+         DELETE FROM pg_depend WHERE refobjid = 'newer'::regproc";
+    let pair = Pair::of(&format!("{SCHEMA}; {only_on_source}"), "").await?;
+    // This constraint would fail without the unused function that it calls.
+    let drop = "ALTER TABLE t DROP CONSTRAINT t_v_check";
+    pair.harness.server.sql(drop).await?;
+    pair.follow("").await?;
+    pair.until_equal().await?;
+    assert_eq!(pair.replica.value("SELECT to_regtype('mood')").await?, "");
+    let warning = pair.harness.node.until_logged("omits all objects").await?;
+    assert!(warning.to_string().contains("newer()"), "{warning}");
     Ok(())
 }

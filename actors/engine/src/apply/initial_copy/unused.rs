@@ -1,7 +1,7 @@
 //! Decides which unused extensions, enums, sequences and routines a replica without the whole schema gets.
 //!
 //! No captured table needs such an object yet, but a replica that lacks it halts at the first migration that uses it. The
-//! copy must not fail for the sake of such an object, so it takes only those that the replica is certain to accept.
+//! copy takes only those that the replica is likely to accept.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +45,7 @@ pub struct ReplicaCatalog {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum UnusedChoice {
+enum UnusedChoice {
     Copy,
     /// The replica has the extension already.
     Present,
@@ -53,9 +53,44 @@ pub enum UnusedChoice {
     Omit(String),
 }
 
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UnusedSelection {
+    pub copied: Vec<UnusedObject>,
+    /// Describes each object that the replica could reject.
+    pub omitted: Vec<String>,
+}
+
 impl ReplicaCatalog {
+    /// Selects the objects that the replica accepts, and that require only each other and the `needed` objects.
     #[must_use]
-    pub fn choose(&self, object: &UnusedObject) -> UnusedChoice {
+    pub fn select(
+        &self,
+        objects: Vec<UnusedObject>,
+        needed: &BTreeSet<ObjectId>,
+    ) -> UnusedSelection {
+        let mut selection = UnusedSelection::default();
+        for object in objects {
+            match self.choose(&object) {
+                UnusedChoice::Copy => selection.copied.push(object),
+                UnusedChoice::Present => {}
+                UnusedChoice::Omit(description) => selection.omitted.push(description),
+            }
+        }
+        loop {
+            let ids = BTreeSet::from_iter(selection.copied.iter().map(|it| it.id));
+            let count = selection.copied.len();
+            selection.copied.retain(|it| {
+                it.requires
+                    .iter()
+                    .all(|id| ids.contains(id) || needed.contains(id))
+            });
+            if selection.copied.len() == count {
+                return selection;
+            }
+        }
+    }
+
+    fn choose(&self, object: &UnusedObject) -> UnusedChoice {
         let UnusedObject { schema, name, .. } = object;
         let is_extension = object.kind == UnusedKind::Extension;
         let installed_in = self.installed_extensions.get(name).filter(|_| is_extension);
@@ -67,9 +102,11 @@ impl ReplicaCatalog {
             Some("it is in another schema on the replica".to_owned())
         } else if object.has_side_effects || is_extension && !self.trusted_extensions.contains(name)
         {
-            Some("it is not a self-contained trusted extension on the replica's server".to_owned())
+            Some("an administrator must install it".to_owned())
         } else if self.closed_schemas.contains(schema) {
-            Some(format!("the copy may not add it to schema {schema}"))
+            Some(format!(
+                "schema {schema} is private on the replica, or its role lacks CREATE there"
+            ))
         } else {
             taken
                 .filter(|_| installed_in.is_none())
@@ -127,8 +164,8 @@ mod tests {
             (Enum, "public", "citext", Some("its own public.citext")),
             (Extension, "public", "ltree", Some("its own public.ltree")),
             (Extension, "new", "citext", Some("in another schema")),
-            (Extension, "private", "hstore", Some("to schema private")),
-            (Extension, "public", "dblink", Some("trusted extension")),
+            (Extension, "private", "hstore", Some("schema private is")),
+            (Extension, "public", "dblink", Some("administrator")),
         ] {
             match (catalog().choose(&object(kind, schema, name)), reason) {
                 (UnusedChoice::Copy, None) => {}
@@ -136,6 +173,24 @@ mod tests {
                 (choice, _) => panic!("{schema}.{name}: {choice:?}"),
             }
         }
+    }
+
+    #[test]
+    fn a_routine_is_copied_only_with_all_that_it_requires() {
+        let routine = |id, requires: &[u32]| UnusedObject {
+            id: (0, id),
+            requires: requires.iter().map(|it| (0, *it)).collect(),
+            ..object(UnusedKind::Routine, "public", "f")
+        };
+        let (needed, missing) = (8, 9);
+        let objects = vec![
+            routine(1, &[2]),
+            routine(2, &[missing]),
+            routine(3, &[4]),
+            routine(4, &[3, needed]),
+        ];
+        let copied = catalog().select(objects, &[(0, needed)].into()).copied;
+        assert_eq!(Vec::from_iter(copied.iter().map(|it| it.id.1)), [3, 4]);
     }
 
     #[test]
