@@ -92,7 +92,9 @@ pub async fn copy(
         });
     }
     let mut step = SchemaStep {
-        options,
+        id: &options.id,
+        source_config: &options.source,
+        piece_bytes: options.piece_bytes,
         target: &mut target,
         source: &mut source,
         snapshot: &snapshot,

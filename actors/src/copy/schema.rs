@@ -4,10 +4,9 @@ use pgcapture_engine::{
     apply::initial_copy::TableSize, codes::initial_copy::UNUSED_OMITTED, lsn::Lsn,
 };
 
-use super::{CopyError, CopyOptions};
 use crate::postgres::{
-    Connection,
-    copy::{Archive, Plan, Programs, Snapshot, Target},
+    Config, Connection,
+    copy::{Archive, CopyError, Plan, Programs, Snapshot, Target},
 };
 
 /// The statements that create the objects of a plan.
@@ -21,7 +20,10 @@ pub(super) struct Schema {
 }
 
 pub(super) struct SchemaStep<'a> {
-    pub(super) options: &'a CopyOptions,
+    /// Identifies the change log on the replica.
+    pub(super) id: &'a str,
+    pub(super) source_config: &'a Config,
+    pub(super) piece_bytes: u64,
     pub(super) target: &'a mut Target,
     /// Has joined `snapshot`.
     pub(super) source: &'a mut Connection,
@@ -60,7 +62,7 @@ impl SchemaStep<'_> {
                 let schema = self.read(required).await?;
                 let created = self.create(schema).await?;
                 tracing::warn!(
-                    replica = self.options.id,
+                    replica = self.id,
                     code = UNUSED_OMITTED.code,
                     cause = what,
                     "the initial copy omits all objects that no captured table uses, because the replica has rejected one of them"
@@ -72,11 +74,11 @@ impl SchemaStep<'_> {
     }
 
     async fn read(&mut self, mut plan: Plan) -> Result<Schema, CopyError> {
-        let (options, target, source) = (self.options, &mut *self.target, &mut *self.source);
+        let (target, source) = (&mut *self.target, &mut *self.source);
         let programs = Programs::find(source.server_version()).await?;
         target.check(source, &plan).await?;
         target.adapt(source, &mut plan).await?;
-        let (config, snapshot) = (&options.source, self.snapshot.name());
+        let (config, snapshot) = (self.source_config, self.snapshot.name());
         let archive = Archive::read(programs, config, source, snapshot, &plan).await?;
         let guarded = target.guarded_entries(source, &plan).await?;
         let templates = target.column_templates(source).await?;
@@ -84,7 +86,7 @@ impl SchemaStep<'_> {
         let indexes = archive.section("post-data", &guarded, &templates).await?;
         let corrections = plan.corrections(source).await?;
         // Earlier pieces are reusable only with the same piece size and timeline, because a failover may undo rows.
-        let (piece_bytes, timeline) = (options.piece_bytes, self.timeline);
+        let (piece_bytes, timeline) = (self.piece_bytes, self.timeline);
         Ok(Schema {
             plan,
             tables_sql: format!("-- {piece_bytes} {timeline}\n{}{corrections}", tables.sql),
@@ -94,13 +96,13 @@ impl SchemaStep<'_> {
     }
 
     async fn take_over(&mut self, schema: &Schema) -> Result<Option<Vec<TableSize>>, CopyError> {
-        let (id, plan, sql) = (&self.options.id, &schema.plan, &schema.tables_sql);
+        let (id, plan, sql) = (self.id, &schema.plan, &schema.tables_sql);
         let unfinished = self.target.take_over(id, self.snapshot, self.at, plan, sql);
         Ok(unfinished.await?.map(|it| it.sizes))
     }
 
     async fn create(&mut self, schema: Schema) -> Result<(Schema, Vec<TableSize>), CopyError> {
-        let (id, plan, sql) = (&self.options.id, &schema.plan, &schema.tables_sql);
+        let (id, plan, sql) = (self.id, &schema.plan, &schema.tables_sql);
         self.target
             .create_tables(id, self.snapshot, self.at, plan, sql)
             .await?;

@@ -55,10 +55,10 @@ impl State {
         has_all_tables: bool,
     ) -> Option<SpecChange> {
         let mut differing = self.differing_tables(replica);
-        // A verification without the schema omits the generated columns, so an equal table may still differ.
+        // A verification without the schema omits the generated columns, so an equal or repaired table may still differ.
         let has_all_columns = found.schema.is_some();
         let mut reports = found.tables.clone();
-        reports.retain(|it| has_all_columns || it.result != VerifyResult::Equal);
+        reports.retain(|it| has_all_columns || it.result == VerifyResult::Different);
         differing.record(&reports);
         let count = |result| found.tables.iter().filter(|it| it.result == result).count();
         if has_all_tables {
@@ -160,7 +160,7 @@ mod tests {
             let reports = names.iter().map(|it| report(it, VerifyResult::Equal));
             Verification::new(reports.collect(), Some(SchemaReport::default()))
         };
-        let rows_only = Verification::new(vec![report("a", VerifyResult::Equal)], None);
+        let rows_only = Verification::new(vec![report("a", VerifyResult::Repaired)], None);
         assert!(state.record_verification("r1", &rows_only, false).is_none());
         assert!(
             state

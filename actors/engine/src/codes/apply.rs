@@ -239,8 +239,9 @@ pub const ROWS_DIFFER: ErrorCode = ErrorCode {
     title: "the rows of a logical replica differ from its source's",
     text: "A verification or the periodic row check has found tables whose rows differ. Typical causes are a write on the \
            replica, a skipped conflict, and a generated column that the replica computes differently. The replica \
-           continues to apply changes. The warning ends when these tables are repaired, recopied or found equal. A repair \
-           cannot correct a generated column. Update its input columns on the source instead, and verify the table again.",
+           continues to apply changes. The warning ends when these tables are recopied, or when a verification without \
+           --rows-only repairs them or finds them equal. A repair cannot correct a generated column. Update its input \
+           columns on the source instead, and verify the table again.",
     next: "list the rows with `pgcapture replica verify NAME`, and add --repair to replace them (for a generated \
            column, see `pgcapture explain PGC-A23`); if the differences are intended, run `pgcapture replica set NAME --row-check off`",
 };

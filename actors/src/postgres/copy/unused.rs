@@ -67,9 +67,6 @@ fn extensions_sql() -> String {
     )
 }
 
-const INSTALLED_EXTENSIONS: &str =
-    "SELECT extname, nspname FROM pg_extension JOIN pg_namespace n ON n.oid = extnamespace";
-
 const TRUSTED_EXTENSIONS: &str = "SELECT name FROM pg_available_extensions JOIN pg_available_extension_versions USING (name) \
      WHERE version = default_version AND trusted AND requires IS NULL";
 
@@ -168,7 +165,12 @@ async fn read_catalog(
     copied_schemas: &[String],
 ) -> Result<ReplicaCatalog, PgError> {
     let mut catalog = ReplicaCatalog::default();
-    for row in replica.query(INSTALLED_EXTENSIONS, &[]).await? {
+    let unfinished = unfinished_objects_sql(replica).await?;
+    let installed = format!(
+        "SELECT extname, nspname FROM pg_extension e JOIN pg_namespace n ON n.oid = extnamespace \
+         WHERE e.oid NOT IN ({unfinished})"
+    );
+    for row in replica.query(&installed, &[]).await? {
         let (name, schema) = (row.get("extname")?, row.get("nspname")?);
         catalog.installed_extensions.insert(name, schema);
     }
@@ -176,13 +178,17 @@ async fn read_catalog(
     catalog.trusted_extensions.extend(trusted.await?);
     let unwritable = replica.query_column::<String>(UNWRITABLE_SCHEMAS, &[]);
     catalog.closed_schemas.extend(unwritable.await?);
-    let private = private_schemas(replica, None).await?.into_iter();
+    let occupied = format!(
+        "SELECT nspname FROM pg_namespace n WHERE EXISTS (SELECT FROM pg_depend \
+         WHERE refclassid = n.tableoid AND refobjid = n.oid AND deptype = 'n' AND objid NOT IN ({unfinished}))"
+    );
+    let occupied: Vec<String> = replica.query_column(&occupied, &[]).await?;
+    let private = private_schemas(replica, Some(&occupied)).await?.into_iter();
     let private = private.filter(|schema| !copied_schemas.contains(schema));
     catalog.closed_schemas.extend(private);
     let names = Vec::from_iter(objects.iter().flat_map(|it| it.names.iter().cloned()));
     let taken = format!(
-        "SELECT name FROM ({NAMED_OBJECTS}) o WHERE name = ANY ($1) AND id NOT IN ({})",
-        unfinished_objects_sql(replica).await?
+        "SELECT name FROM ({NAMED_OBJECTS}) o WHERE name = ANY ($1) AND id NOT IN ({unfinished})"
     );
     let taken: Vec<String> = replica.query_column(&taken, &[&names]).await?;
     catalog.taken_names.extend(taken);

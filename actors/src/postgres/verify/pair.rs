@@ -300,7 +300,7 @@ impl Pair {
         Ok(source.differing(&replica).is_empty().then(|| {
             format!(
                 "only generated columns differ (among {}); compare the functions and settings that they \
-                 use on both databases, or accept this with --rows-only",
+                 use on both databases, or leave these columns out with --rows-only",
                 list(&generated)
             )
         }))

@@ -61,7 +61,7 @@ async fn those_that_the_replica_could_reject_are_named_and_do_not_fail_the_copy(
     let more = "CREATE EXTENSION intarray; CREATE EXTENSION bloom; CREATE EXTENSION pg_buffercache; \
          CREATE SCHEMA other; CREATE TYPE other.secret AS ENUM ()";
     let pair = Pair::of(&format!("{SCHEMA}; {more}"), "").await?;
-    let own = "CREATE TABLE mood (); CREATE SCHEMA extensions; \
+    let own = "CREATE TABLE mood (); CREATE SCHEMA extensions CREATE TABLE own (); \
          CREATE FUNCTION show_trgm(text) RETURNS int RETURN 1";
     pair.replica.sql(own).await?;
     let added = pair.harness.node.run(&format!("{ADD} -o json")).await?;

@@ -38,7 +38,7 @@ pub struct ReplicaCatalog {
     pub installed_extensions: BTreeMap<String, String>,
     /// The trusted extensions that the server offers, and that require no other extension.
     pub trusted_extensions: BTreeSet<String>,
-    /// The schemas that are private, or in which the replica's role cannot create objects.
+    /// The schemas that are private and not empty, or in which the replica's role cannot create objects.
     pub closed_schemas: BTreeSet<String>,
     /// The qualified names of types, relations, routines and operators.
     pub taken_names: BTreeSet<String>,
@@ -119,7 +119,7 @@ impl ReplicaCatalog {
             UnusedKind::Routine => format!("routine {schema}.{name}"),
         };
         match obstacle {
-            // An installed extension is copied too, because an earlier attempt may have installed it.
+            // Copying an installed extension changes nothing, but lets the routines that require it be copied.
             None => UnusedChoice::Copy,
             Some(_) if installed_in == Some(schema) => UnusedChoice::Present,
             Some(reason) => UnusedChoice::Omit(format!("{label} ({reason})")),
