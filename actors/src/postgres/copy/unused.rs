@@ -48,24 +48,20 @@ const ROUTINES: &str = "SELECT p.tableoid AS classid, p.oid AS objid, nspname AS
 /// Lists the extensions that a table's definition is likely to use, unlike `pg_stat_statements`, for example.
 ///
 /// An operator that hides a polymorphic built-in one, as in `intarray`, is a side effect: it changes how definitions are restored.
-fn extensions_sql() -> String {
-    format!(
-        "SELECT e.tableoid AS classid, e.oid AS objid, nspname AS schema, extname AS name, \
-          array_remove(array_agg(DISTINCT o.name), NULL) AS names, \
-          bool_or(classid IN ('pg_event_trigger'::regclass, 'pg_namespace'::regclass) OR c.relkind IN ('r', 'p') \
-           OR EXISTS (SELECT FROM pg_operator b JOIN pg_type t ON t.oid = b.oprleft AND typtype = 'p' \
-            WHERE b.oprname = r.oprname AND b.oid < 16384 AND r.oprleft < 16384 AND r.oprright < 16384 \
-            AND (SELECT typcategory = 'A' FROM pg_type WHERE oid = r.oprleft))) IS TRUE AS has_side_effects \
-         FROM pg_extension e JOIN pg_namespace n ON n.oid = extnamespace \
-         JOIN pg_depend ON (refclassid, refobjid, deptype) = (e.tableoid, e.oid, 'e') \
-         LEFT JOIN ({NAMED_OBJECTS}) o ON (catalog, id) = (classid, objid) \
-         LEFT JOIN pg_class c ON (c.tableoid, c.oid) = (classid, objid) \
-         LEFT JOIN pg_proc p ON (p.tableoid, p.oid) = (classid, objid) \
-         LEFT JOIN pg_operator r ON (r.tableoid, r.oid) = (classid, objid) \
-         WHERE e.oid >= 16384 AND extname <> 'pgcapture' GROUP BY 1, 2, 3, 4 \
-         HAVING bool_or(provolatile = 'i' OR classid IN ('pg_opclass'::regclass, 'pg_ts_dict'::regclass)) ORDER BY 2"
-    )
-}
+const EXTENSIONS: &str = "SELECT e.tableoid AS classid, e.oid AS objid, nspname AS schema, extname AS name, \
+      array_remove(array_agg(DISTINCT quote_ident(nspname) || '.' || quote_ident(coalesce(relname, proname, r.oprname, m.typname))), NULL) AS names, \
+      bool_or(classid IN ('pg_event_trigger'::regclass, 'pg_namespace'::regclass) OR c.relkind IN ('r', 'p') \
+       OR r.oprleft < 16384 AND r.oprright < 16384 AND (SELECT typcategory = 'A' FROM pg_type WHERE oid = r.oprleft) \
+        AND EXISTS (SELECT FROM pg_operator b JOIN pg_type t ON t.oid = b.oprleft AND typtype = 'p' \
+         WHERE b.oprname = r.oprname AND b.oid < 16384)) IS TRUE AS has_side_effects \
+     FROM pg_extension e JOIN pg_namespace n ON n.oid = extnamespace \
+     JOIN pg_depend ON (refclassid, refobjid, deptype) = (e.tableoid, e.oid, 'e') \
+     LEFT JOIN pg_class c ON classid = 'pg_class'::regclass AND c.oid = objid \
+     LEFT JOIN pg_proc p ON classid = 'pg_proc'::regclass AND p.oid = objid \
+     LEFT JOIN pg_operator r ON classid = 'pg_operator'::regclass AND r.oid = objid \
+     LEFT JOIN pg_type m ON classid = 'pg_type'::regclass AND m.oid = objid \
+     WHERE e.oid >= 16384 AND extname <> 'pgcapture' GROUP BY 1, 2, 3, 4 \
+     HAVING bool_or(provolatile = 'i' OR classid IN ('pg_opclass'::regclass, 'pg_ts_dict'::regclass)) ORDER BY 2";
 
 const TRUSTED_EXTENSIONS: &str = "SELECT name FROM pg_available_extensions JOIN pg_available_extension_versions USING (name) \
      WHERE version = default_version AND trusted AND requires IS NULL";
@@ -132,7 +128,7 @@ async fn read_objects(
             has_side_effects: false,
         });
     }
-    for row in source.query(&extensions_sql(), &[]).await? {
+    for row in source.query(EXTENSIONS, &[]).await? {
         objects.push(UnusedObject {
             id: (row.get("classid")?, row.get("objid")?),
             kind: UnusedKind::Extension,
