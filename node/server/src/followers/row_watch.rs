@@ -106,10 +106,13 @@ impl RowWatch {
                 interval,
             } = self.select_at_risk().await;
             if oversized != reported && !oversized.is_empty() {
+                let replica = self.name();
                 tracing::warn!(
-                    replica = self.name(),
+                    replica,
                     tables = short_list(&oversized, NAMED_MAX, ", "),
-                    next = "set an interval with --row-check, or run `pgcapture replica verify`",
+                    next = format!(
+                        "run `pgcapture replica verify {replica}`, or give --row-check an interval"
+                    ),
                     "the default row check omits tables that can differ, because they are too large"
                 );
             }
