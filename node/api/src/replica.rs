@@ -39,6 +39,8 @@ pub struct FollowerView {
     pub row_check: String,
     /// When the latest row check ended.
     pub rows_checked_at: Option<String>,
+    /// Names the tables at risk that are too large for the row check `auto`.
+    pub row_check_omits: Option<String>,
     pub copy: Option<CopyView>,
     pub applied: Option<String>,
     pub transactions: u64,
@@ -117,6 +119,7 @@ impl FollowerView {
             schema_check: interval(&definition.schema_check, &CheckInterval::SCHEMA_DEFAULT),
             row_check: interval(&definition.row_check, &RowCheck::default()),
             rows_checked_at: time_text(progress.rows_checked_at),
+            row_check_omits: Some(progress.row_check_omits).filter(|it| !it.is_empty()),
             copy: progress.copy.map(CopyView::from),
             applied: applied.map(|at| Checkpoint::new(Lsn(at.lsn), at.seq).to_string()),
             transactions: progress.transactions,

@@ -30,7 +30,7 @@ use pgcapture_engine::cluster::{Follower, State};
 
 pub use self::{
     operations::{AddedFollower, CheckSettings},
-    spec::FollowerSpec,
+    spec::{FollowerSpec, row_check_omits},
     status::{FollowerState, FollowerStatus},
 };
 use self::{periodic::CheckPermits, status::Running};

@@ -6,6 +6,7 @@ use super::{spec::SpecChange, state::State};
 use crate::{
     apply::verify::{
         DifferingTables, Verification, VerifyResult,
+        at_risk::AtRiskSelection,
         row_check::{RoundEnd, Slice},
     },
     dump::TableName,
@@ -20,7 +21,9 @@ const DIFFERENCES: &str = "row-differences";
 const FAILURE: &str = "row-check-failure";
 /// Option that holds the end of the latest round, in microseconds since 1970.
 const CHECKED_AT: &str = "rows-checked-at";
-pub(super) const RESULTS: &[&str] = &[DIFFERENCES, FAILURE, CHECKED_AT];
+/// Option that names the tables at risk that are too large for the default check.
+const OMITTED: &str = "row-check-omitted";
+pub(super) const RESULTS: &[&str] = &[DIFFERENCES, FAILURE, CHECKED_AT, OMITTED];
 
 impl State {
     #[must_use]
@@ -37,6 +40,12 @@ impl State {
     #[must_use]
     pub fn row_check_failure(&self, replica: &str) -> Option<&str> {
         self.replica_option(replica, FAILURE)
+    }
+
+    /// Returns the tables that the default check omitted when it last ran.
+    #[must_use]
+    pub fn row_check_omitted(&self, replica: &str) -> Option<&str> {
+        self.replica_option(replica, OMITTED)
     }
 
     /// A time that cannot be parsed counts as none, so that the next round is due at once.
@@ -97,14 +106,20 @@ impl State {
         self.replica_update(replica, &options)
     }
 
-    /// Returns the spec change that stores why the check fails. `None` ends that warning.
+    /// Returns the spec change that stores the tables which the default check omits.
     #[must_use]
-    pub fn record_row_check_failure(
-        &self,
-        replica: &str,
-        cause: Option<&str>,
-    ) -> Option<SpecChange> {
-        self.replica_update(replica, &[(FAILURE, cause)])
+    pub fn record_selection(&self, replica: &str, tables: &AtRiskSelection) -> Option<SpecChange> {
+        let omitted = tables.omitted();
+        let mut options = vec![(OMITTED, omitted.as_deref())];
+        // No round would end the warning.
+        options.extend(tables.is_empty().then_some((FAILURE, None)));
+        self.replica_update(replica, &options)
+    }
+
+    /// Returns the spec change that stores why the check fails.
+    #[must_use]
+    pub fn record_row_check_failure(&self, replica: &str, cause: &str) -> Option<SpecChange> {
+        self.replica_update(replica, &[(FAILURE, Some(cause))])
     }
 
     /// Returns the spec change that ends the warning for tables whose rows are about to be replaced.
@@ -120,7 +135,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::{
-        apply::verify::{SchemaReport, TableReport},
+        apply::verify::{SchemaReport, TableReport, at_risk::AtRiskTable},
         cluster::{
             fixtures::{add_source, follower, two_nodes},
             protocol::PROTOCOL_JOB_SPECS,
@@ -171,6 +186,24 @@ mod tests {
         state.change_spec(change.unwrap()).unwrap();
         assert!(!state.may_differ("r1") && state.row_check_failure("r1").is_none());
         assert_eq!(state.rows_checked_at("r1"), Some(PgTime(7)));
+    }
+
+    #[test]
+    fn a_selection_stores_its_omissions_and_ends_the_failure_warning_if_no_round_will() {
+        let mut state = state_after_round();
+        for (sizes, omitted, is_failing) in [
+            (&[u64::MAX, 1][..], Some("public.t"), true),
+            (&[], None, false),
+        ] {
+            let tables = sizes.iter().map(|&bytes| AtRiskTable {
+                name: TableName::public("t"),
+                bytes,
+            });
+            let change = state.record_selection("r1", &AtRiskSelection::of(tables.collect()));
+            state.change_spec(change.unwrap()).unwrap();
+            assert_eq!(state.row_check_omitted("r1"), omitted);
+            assert_eq!(state.row_check_failure("r1").is_some(), is_failing);
+        }
     }
 
     #[test]

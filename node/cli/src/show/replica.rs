@@ -129,7 +129,11 @@ impl View for ReplicaView {
                 format!("{changes} changes, up to {at}")
             }),
             follower_cell(self, |it| {
-                format!("schema {}, rows {}", it.schema_check, it.row_check)
+                let checks = format!("schema {}, rows {}", it.schema_check, it.row_check);
+                match &it.row_check_omits {
+                    Some(tables) => format!("{checks} (too large to check: {tables})"),
+                    None => checks,
+                }
             }),
         ]
     }

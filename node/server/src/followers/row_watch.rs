@@ -16,15 +16,16 @@ use pgcapture_config::check_interval::{CheckInterval, RowCheck};
 use pgcapture_engine::{
     apply::verify::{
         VerifyResult,
-        at_risk::{AtRiskSelection, INTERVAL_MIN},
-        row_check::{LAG_MAX, Round, Slice, pause_before_round},
+        at_risk::{AtRiskSelection, AtRiskStep},
+        row_check::{
+            DEFAULT_CHECK_FAILURE_PAUSE, Failures, LAG_MAX, Round, Slice, pause_before_round,
+        },
     },
     cluster::SpecChange,
     codes::{
         ErrorCode,
         apply::{ROWS_DIFFER, ROWS_UNCHECKED},
     },
-    excerpt::short_list,
     lsn::Lsn,
 };
 use tokio::{
@@ -43,9 +44,6 @@ const READY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The default check waits this long at first, so that it adds no load to a restart or to the end of an initial copy.
 const DEFAULT_START_DELAY: Duration = Duration::from_mins(5);
-
-/// Maximum number of tables that a log line names.
-const NAMED_MAX: usize = 10;
 
 /// The outcome of an attempt to run a slice.
 enum Attempt {
@@ -84,13 +82,9 @@ impl RowWatch {
         }
     }
 
-    fn pause_before_round(&self, interval: Duration) -> Duration {
-        let last_end = self.replica.state().rows_checked_at(self.name());
-        pause_before_round(interval, last_end, clock::now())
-    }
-
     async fn watch_all(&self, interval: Duration) -> Infallible {
-        sleep(self.pause_before_round(interval)).await;
+        let last_end = self.replica.state().rows_checked_at(self.name());
+        sleep(pause_before_round(interval, last_end, clock::now())).await;
         loop {
             self.run_round(Round::default(), interval).await;
             sleep(interval).await;
@@ -98,43 +92,21 @@ impl RowWatch {
     }
 
     async fn watch_at_risk(&self) -> Infallible {
-        let mut reported = Vec::new();
         loop {
-            let AtRiskSelection {
-                compared,
-                oversized,
-                interval,
-            } = self.select_at_risk().await;
-            if oversized != reported && !oversized.is_empty() {
-                let replica = self.name();
-                tracing::warn!(
-                    replica,
-                    tables = short_list(&oversized, NAMED_MAX, ", "),
-                    next = format!(
-                        "run `pgcapture replica verify {replica}`, or give --row-check an interval"
-                    ),
-                    "the default row check omits tables that can differ, because they are too large"
-                );
+            let selection = self.select_at_risk().await;
+            self.store_selection(&selection).await;
+            let last_end = self.replica.state().rows_checked_at(self.name());
+            let AtRiskStep { round, pause } = selection.step(last_end, clock::now());
+            if let Some(round) = round {
+                self.run_round(round, pause).await;
             }
-            reported = oversized;
-            let pause = self.pause_before_round(interval);
-            if compared.is_empty() {
-                let state = self.replica.state();
-                self.store(state.record_row_check_failure(self.name(), None))
-                    .await;
-                sleep(INTERVAL_MIN).await;
-            } else if pause.is_zero() {
-                self.run_round(Round::of_at_risk(compared), interval).await;
-                sleep(interval).await;
-            } else {
-                sleep(pause.min(INTERVAL_MIN)).await;
-            }
+            sleep(pause).await;
         }
     }
 
     /// Retries until the source's catalog has been read.
     async fn select_at_risk(&self) -> AtRiskSelection {
-        let mut failures = Round::of_at_risk([].into());
+        let mut failures = Failures::default();
         loop {
             while self.replica.lag_while_following().is_none() {
                 sleep(READY_POLL_INTERVAL).await;
@@ -144,8 +116,25 @@ impl RowWatch {
                 Ok(selection) => return selection,
                 Err(cause) => self.record_failure(&mut failures, &cause, started).await,
             }
-            sleep(failures.pause(INTERVAL_MIN)).await;
+            sleep(DEFAULT_CHECK_FAILURE_PAUSE).await;
         }
+    }
+
+    async fn store_selection(&self, selection: &AtRiskSelection) {
+        let (state, replica) = (self.replica.state(), self.name());
+        if let Some(tables) = selection.omitted()
+            && state.row_check_omitted(replica) != Some(&tables)
+        {
+            tracing::warn!(
+                replica,
+                tables,
+                next = format!(
+                    "run `pgcapture replica verify {replica}`, or give --row-check an interval"
+                ),
+                "the default row check omits tables that can differ, because they are too large"
+            );
+        }
+        self.store(state.record_selection(replica, selection)).await;
     }
 
     async fn read_at_risk(&self) -> Result<AtRiskSelection, String> {
@@ -202,7 +191,7 @@ impl RowWatch {
         let source = match upstream.config() {
             Ok(source) => source,
             Err(error) => {
-                self.record_failure(round, &with_causes(&error), started)
+                self.record_failure(&mut round.failures, &with_causes(&error), started)
                     .await;
                 return Attempt::RoundContinues;
             }
@@ -222,7 +211,7 @@ impl RowWatch {
         match compared {
             Ok(slice) => self.record(round, slice).await,
             Err(error) => {
-                self.record_failure(round, &with_causes(&error), started)
+                self.record_failure(&mut round.failures, &with_causes(&error), started)
                     .await;
                 Attempt::RoundContinues
             }
@@ -254,15 +243,15 @@ impl RowWatch {
         end.map_or(Attempt::RoundContinues, |_| Attempt::RoundEnded)
     }
 
-    async fn record_failure(&self, round: &mut Round, cause: &str, started: Instant) {
-        if !round.is_failing() {
+    async fn record_failure(&self, failures: &mut Failures, cause: &str, started: Instant) {
+        if failures.is_empty() {
             tracing::info!(
                 replica = self.name(),
                 cause,
                 "the row check of a replica has failed, and will be repeated"
             );
         }
-        if let Some(cause) = round.record_failure(cause, started.elapsed()) {
+        if let Some(cause) = failures.record(cause, started.elapsed()) {
             self.report_unchecked(&cause).await;
         }
     }
@@ -272,7 +261,7 @@ impl RowWatch {
         let (state, replica) = (self.replica.state(), self.name());
         if state.row_check_failure(replica).is_none()
             && self
-                .store(state.record_row_check_failure(replica, Some(cause)))
+                .store(state.record_row_check_failure(replica, cause))
                 .await
         {
             self.warn(&ROWS_UNCHECKED, cause);

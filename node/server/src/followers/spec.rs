@@ -104,3 +104,9 @@ pub(super) fn schema_check(state: &State, replica: &str) -> CheckInterval {
 pub(super) fn row_check(state: &State, replica: &str) -> Option<RowCheck> {
     state.row_check(replica)?.parse().ok()
 }
+
+/// Names the tables at risk that the row check omits with its current setting.
+pub fn row_check_omits<'a>(state: &'a State, replica: &str) -> Option<&'a str> {
+    let is_auto = row_check(state, replica).unwrap_or_default() == RowCheck::Auto;
+    state.row_check_omitted(replica).filter(|_| is_auto)
+}

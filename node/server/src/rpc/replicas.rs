@@ -39,7 +39,7 @@ use super::{
     verification::{REPORT_BYTES_MAX, VerifyStream},
 };
 use crate::{
-    followers::{CheckSettings, FollowerSpec, Followers},
+    followers::{CheckSettings, FollowerSpec, Followers, row_check_omits},
     replicas::{ReplicaDefinition, Replicas},
     sources::{SourceError, parse_optional},
 };
@@ -291,6 +291,9 @@ impl ReplicasService {
                 rows_checked_at: state
                     .rows_checked_at(&follower.name)
                     .map_or(0, response::unix_micros),
+                row_check_omits: row_check_omits(&state, &follower.name)
+                    .unwrap_or("")
+                    .to_owned(),
             }),
         }
     }

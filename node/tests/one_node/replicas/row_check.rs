@@ -116,6 +116,13 @@ async fn the_default_check_compares_only_the_tables_at_risk_on_each_major() -> R
     let log = node.log();
     let is_omission = |line: &str| line.contains("too large") && line.contains("public.huge");
     assert!(log.lines().any(is_omission), "{log}");
+    let shown = node.run("replica show r1").await?.stdout;
+    assert!(shown.contains("too large to check: public.huge"), "{shown}");
+    let changed = node.json("replica set r1 --row-check 24h").await?;
+    assert!(
+        changed["follower"]["row_check_omits"].is_null(),
+        "{changed}"
+    );
     Ok(())
 }
 

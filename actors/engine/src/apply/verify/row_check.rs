@@ -36,7 +36,7 @@ const FAILURE_PAUSE_FACTOR: u32 = 6;
 
 /// The pause after a failed slice of a round that the user has not asked for. A slice can pause the replica, and a long batch
 /// job on the source should cause no warning.
-const DEFAULT_CHECK_FAILURE_PAUSE: Duration = Duration::from_mins(10);
+pub const DEFAULT_CHECK_FAILURE_PAUSE: Duration = Duration::from_mins(10);
 
 /// Minimum pause before a difference is confirmed. The node needs some seconds to notice a truncated partition, for example,
 /// and then corrects the replica itself.
@@ -70,15 +70,35 @@ enum TableProgress {
     Failed { count: u8, cause: String },
 }
 
+/// Counts consecutive failures.
+#[derive(Debug, Default)]
+pub struct Failures {
+    count: u32,
+    /// How long the latest failed attempt took.
+    took: Duration,
+}
+
+impl Failures {
+    /// Returns the text of a warning once there have been too many failures.
+    pub fn record(&mut self, cause: &str, took: Duration) -> Option<String> {
+        (self.count, self.took) = (self.count.saturating_add(1), took);
+        (self.count >= FAILURES_MAX).then(|| excerpt(cause).into_owned())
+    }
+
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct Round {
     /// The tables to compare. `None` stands for all.
     scope: Option<BTreeSet<TableName>>,
     tables: BTreeMap<TableName, TableProgress>,
-    failure_count: u32,
-    /// How long the latest slice took, if it has failed as a whole.
-    failed_after: Duration,
-    /// Whether the latest slice has failed, at least for one table.
+    /// The slices that have failed as a whole.
+    pub failures: Failures,
+    /// Whether the latest recorded slice has failed for a table.
     is_retrying: bool,
     /// The tables that have differed at least once.
     suspects: BTreeSet<TableName>,
@@ -138,7 +158,7 @@ impl Round {
             it.result != VerifyResult::Different || !self.suspects.insert(it.name.clone())
         });
         self.is_confirming = self.suspects.len() > suspect_count;
-        (self.failure_count, self.failed_after, self.is_retrying) = (0, Duration::ZERO, false);
+        (self.failures, self.is_retrying) = (Failures::default(), false);
         self.lag_wait = Duration::ZERO;
         for report in &slice.reports {
             let progress = match report.result {
@@ -183,14 +203,6 @@ impl Round {
         }
     }
 
-    /// Records a slice that has failed as a whole. Returns the text of a warning once too many have failed in a row.
-    pub fn record_failure(&mut self, cause: &str, took: Duration) -> Option<String> {
-        self.failed_after = took;
-        self.failure_count = self.failure_count.saturating_add(1);
-        self.is_retrying = true;
-        (self.failure_count >= FAILURES_MAX).then(|| excerpt(cause).into_owned())
-    }
-
     /// Records a wait for a replica that lags by more than [`LAG_MAX`]. Returns the text of a warning once the waits are too long.
     pub fn record_lag(&mut self, wait: Duration) -> Option<String> {
         self.lag_wait = self.lag_wait.saturating_add(wait);
@@ -199,20 +211,15 @@ impl Round {
             .then(|| format!("the replica's lag has stayed above {seconds} s"))
     }
 
-    /// Returns whether the latest slice has failed as a whole.
-    #[must_use]
-    pub const fn is_failing(&self) -> bool {
-        self.failure_count > 0
-    }
-
     /// Returns the pause before the next slice.
     #[must_use]
     pub fn pause(&self, interval: Duration) -> Duration {
-        if self.scope.is_some() && self.is_failing() {
+        let is_failing = !self.failures.is_empty();
+        if self.scope.is_some() && is_failing {
             return DEFAULT_CHECK_FAILURE_PAUSE;
         }
-        let interval = interval.max(self.failed_after.saturating_mul(FAILURE_PAUSE_FACTOR));
-        match (self.is_confirming, self.is_retrying) {
+        let interval = interval.max(self.failures.took.saturating_mul(FAILURE_PAUSE_FACTOR));
+        match (self.is_confirming, self.is_retrying || is_failing) {
             (true, _) => interval.clamp(CONFIRMATION_PAUSE_MIN, RETRY_PAUSE_MAX),
             (false, true) => interval.min(RETRY_PAUSE_MAX),
             (false, false) => Duration::ZERO,
@@ -270,7 +277,7 @@ mod tests {
             ["a", "b"],
         );
         assert_eq!(pending(&round, &all), ["b"]);
-        assert_eq!(round.record_failure("timeout", Duration::ZERO), None);
+        assert_eq!(round.failures.record("timeout", Duration::ZERO), None);
         assert_eq!(round.pause(HOUR), DEFAULT_CHECK_FAILURE_PAUSE);
         let end = round.record(&mut slice(&all, &[("b", VerifyResult::Equal)]));
         assert_eq!(end.unwrap().different_count, None);
@@ -311,11 +318,11 @@ mod tests {
         for _ in 0..2 {
             round.record(&mut slice(&["a"], &[]));
             for _ in 1..FAILURES_MAX {
-                assert_eq!(round.record_failure("no slot", Duration::ZERO), None);
+                assert_eq!(round.failures.record("no slot", Duration::ZERO), None);
             }
         }
         assert_eq!(
-            round.record_failure("no slot", Duration::ZERO).unwrap(),
+            round.failures.record("no slot", Duration::ZERO).unwrap(),
             "no slot"
         );
     }
@@ -334,7 +341,7 @@ mod tests {
     fn a_slow_failure_lengthens_a_short_pause() {
         let (mut round, second) = (Round::default(), Duration::from_secs(1));
         for (took, pause) in [(0, 1), (2, 12), (300, 60)] {
-            round.record_failure("timed out", second * took);
+            round.failures.record("timed out", second * took);
             assert_eq!(round.pause(second), second * pause);
         }
     }
