@@ -37,6 +37,8 @@ mod own_objects;
 
 mod replay;
 
+mod go_extension;
+
 mod schema;
 
 mod truncate;

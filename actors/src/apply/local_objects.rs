@@ -3,6 +3,7 @@
 //! These objects are a risk only if the session's role is a superuser.
 
 use pgcapture_engine::apply::{
+    conflict::ConflictKind,
     evaluation::may_evaluate,
     local_objects::{HIDDEN_MAX, LocalObject, Lookups, first_reachable, to_hide},
 };
@@ -11,6 +12,15 @@ use super::{
     statement::Statement,
     writer::{Abort, Writer},
 };
+use crate::postgres::quote_ident;
+
+pub(super) fn local_object_conflict(tag: &str, object: &str) -> ConflictKind {
+    let what = format!(
+        "{tag} could use or change {object}, and the applier does not trust that role; rename that object if the \
+         replica needs the statement, or see \"Objects of other roles\" in docs/replicas.md"
+    );
+    ConflictKind::Ddl { what }
+}
 
 impl Writer<'_> {
     /// Returns the local objects that the statement could use.
@@ -24,6 +34,20 @@ impl Writer<'_> {
         }
         let lookups = Lookups::of(statement.tag, statement.sql, path, statement.effects);
         self.flush_and_wait().await?;
+        Ok(self.session.local_objects(&lookups).await?)
+    }
+
+    /// Returns the local objects that a message of the Go program's extension could use, if it runs as the session's role.
+    pub(super) async fn local_objects_of_message(
+        &mut self,
+        tag: &str,
+        sql: &str,
+    ) -> Result<Vec<LocalObject>, Abort> {
+        if !self.options.is_partial_copy() || !self.session.is_superuser() {
+            return Ok(Vec::new());
+        }
+        let path = format!("{}, public", quote_ident(self.options.target.user()));
+        let lookups = Lookups::of_message(tag, sql, &path);
         Ok(self.session.local_objects(&lookups).await?)
     }
 

@@ -11,13 +11,13 @@ use pgcapture_engine::{
     apply::{
         conflict::ConflictKind,
         database_name::without_database,
-        ddl::{Context, fills_view, with_login, without_data},
+        ddl::{fills_view, with_login, without_data},
         effects::{DroppedObject, Effects},
         fallback::{
             Fallback, FallbackContext, extension_version, is_undefined, needs_type_owner,
             updated_extension,
         },
-        grants::{changes_only_privileges, without_grants},
+        grants::changes_only_privileges,
         local_objects::{first_reachable, to_hide},
         owner_clauses::named_owners,
         partial_schema::{
@@ -26,7 +26,7 @@ use pgcapture_engine::{
         renames::Rename,
         role_clause::only_sets_role,
         stand_in_schedule::{Urgency, urgency},
-        stand_ins::{Setup, altered_tables, reassignment, with_stand_ins},
+        stand_ins::{altered_tables, reassignment},
     },
     checkpoint::Checkpoint,
     dump::TableName,
@@ -34,6 +34,7 @@ use pgcapture_engine::{
 use tracing::{debug, info, warn};
 
 use super::{
+    local_objects::local_object_conflict,
     own_objects::private_schema_conflict,
     renames::Undone,
     row_by_row::redacted,
@@ -43,7 +44,6 @@ use super::{
 use crate::postgres::{
     ServerError,
     apply::{ReplayEffects, RowsWritten},
-    ddl::is_superuser,
 };
 
 /// Maximum number of objects or facts listed in a conflict.
@@ -323,12 +323,7 @@ impl Writer<'_> {
         if circumstances.may_always_omit() {
             self.log_omitted(statement, &format!("it could use {object}"));
         } else {
-            let what = format!(
-                "{} could use or change {object}, and the applier does not trust that role; rename that object if the \
-                 replica needs the statement, or see \"Objects of other roles\" in docs/replicas.md",
-                statement.tag
-            );
-            self.handle_ddl_conflict(statement.at, ConflictKind::Ddl { what })
+            self.handle_ddl_conflict(statement.at, local_object_conflict(statement.tag, object))
                 .await?;
         }
         Ok(Vec::new())
@@ -499,101 +494,6 @@ impl Writer<'_> {
             }
         }
         Ok(attempt.marks_stale.len() > known)
-    }
-
-    /// Runs a DDL message recorded by the Go implementation's extension. Returns the rows that it
-    /// wrote.
-    pub(super) async fn replay_message(
-        &mut self,
-        at: Checkpoint,
-        tag: &str,
-        sql: &str,
-        login: Option<String>,
-    ) -> Result<Vec<RowsWritten>, Abort> {
-        self.begin_ddl().await?;
-        let author = self.restricted_author(login).await?;
-        let owners = named_owners(sql);
-        if self
-            .rejects_roles(at, tag, author.as_deref(), &owners, None)
-            .await?
-        {
-            return Ok(Vec::new());
-        }
-        let is_partial = self.options.is_partial_copy();
-        let sql = match is_partial {
-            true => without_grants(sql, author.is_none()),
-            false => sql.to_owned(),
-        };
-        let can_change_role = self.options.has_owners || self.stand_ins.is_some();
-        let result = match author.filter(|_| can_change_role) {
-            Some(author) => {
-                let attempt = self.message_attempt(at, sql, author, is_partial).await?;
-                self.try_ddl(&attempt).await?
-            }
-            None => {
-                self.savepoint().await?;
-                let result = self.session.run_ddl(&sql, None).await;
-                self.undo_if_rejected(result).await?
-            }
-        };
-        match result {
-            Ok(replayed) => {
-                self.release_savepoint().await?;
-                // A message can contain any statement.
-                self.note_for_stand_ins(Some(Urgency::Soon));
-                Ok(replayed.rows)
-            }
-            Err(error) => {
-                let what = format!("{tag}: {}", redacted(&error));
-                self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
-                    .await?;
-                Ok(Vec::new())
-            }
-        }
-    }
-
-    /// Returns the attempt that runs a message as its author, or with `has_stand_in` as the author's stand-in.
-    async fn message_attempt(
-        &mut self,
-        at: Checkpoint,
-        sql: String,
-        author: String,
-        has_stand_in: bool,
-    ) -> Result<Attempt, Abort> {
-        let context = Context {
-            search_path: "\"$user\", public".to_owned(),
-            role: Some(author.clone()),
-            settings: None,
-        };
-        if !has_stand_in {
-            return Ok(Attempt {
-                sql,
-                context,
-                ..Attempt::default()
-            });
-        }
-        if let Some(stand_ins) = &mut self.stand_ins {
-            Box::pin(stand_ins.before_ddl(&mut self.session, at.lsn, "", None)).await?;
-        }
-        let mut setup = Setup::of(&author, &sql, None, &[]);
-        self.ask_source_for_rights(&author, None, &mut setup)
-            .await?;
-        Ok(Attempt {
-            sql: with_stand_ins(&sql, &author),
-            context: context.for_stand_in(),
-            setup: Some(setup),
-            ..Attempt::default()
-        })
-    }
-
-    /// Returns a message's login role unless it is a superuser. Without an upstream, every message runs
-    /// as the replica's role, as in the Go implementation.
-    async fn restricted_author(&self, login: Option<String>) -> Result<Option<String>, Abort> {
-        let Some((upstream, login)) = self.options.upstream.as_ref().zip(login) else {
-            return Ok(None);
-        };
-        let is_restricted = !is_superuser(&mut upstream.connect().await?, &login).await?;
-        Ok(is_restricted.then_some(login))
     }
 
     /// Replays `REASSIGN OWNED`.

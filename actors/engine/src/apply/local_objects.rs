@@ -104,6 +104,8 @@ pub struct Lookups {
     operators: String,
     /// Whether every routine and operator counts as an overload.
     calls_anything: bool,
+    /// Whether an unqualified name can select an object in any schema.
+    has_unknown_path: bool,
 }
 
 impl Lookups {
@@ -111,10 +113,9 @@ impl Lookups {
     pub fn of(tag: &str, sql: &str, search_path: &str, effects: Option<&Effects>) -> Self {
         let mentioned = mentions(sql);
         let mut lookups = Self {
-            references: BTreeSet::new(),
             path: Vec::from_iter(mentions(search_path).into_iter().map(|it| it.name)),
             operators: operators(sql),
-            calls_anything: false,
+            ..Self::default()
         };
         let recorded = effects.map(recorded_names).unwrap_or_default();
         let unqualified = mentioned.iter().filter(|it| it.qualifier.is_none());
@@ -136,6 +137,22 @@ impl Lookups {
         for mention in &mentioned {
             for namespace in target.into_iter().chain(mention.namespaces(targets)) {
                 lookups.add(namespace, mention.qualifier.as_ref(), &mention.name);
+            }
+        }
+        lookups
+    }
+
+    /// For a query string that the Go program's extension has recorded. No objects are recorded with it, so every name counts.
+    #[must_use]
+    pub fn of_message(tag: &str, sql: &str, search_path: &str) -> Self {
+        let mut lookups = Self {
+            calls_anything: true,
+            has_unknown_path: split(sql).into_iter().any(may_set_search_path),
+            ..Self::of(tag, sql, search_path, None)
+        };
+        for it in mentions(sql) {
+            for namespace in [Namespace::Types, Namespace::TypedTables] {
+                lookups.add(namespace, it.qualifier.as_ref(), &it.name);
             }
         }
         lookups
@@ -207,6 +224,13 @@ impl Mention {
             .filter_map(|(namespace, applies)| applies.then_some(namespace))
             .collect()
     }
+}
+
+fn may_set_search_path(statement: &str) -> bool {
+    let tokens = upper_tokens(statement);
+    let sets_schema =
+        tokens.first().is_some_and(|it| it == "SET") && tokens.iter().any(|it| it == "SCHEMA");
+    sets_schema || statement.to_ascii_lowercase().contains("search_path")
 }
 
 /// Returns the kinds of objects that the names after `ON` can be. The source records no objects for these statements.
@@ -379,6 +403,18 @@ mod tests {
             json!({}),
         );
         assert_eq!(found, [""; 0]);
+    }
+
+    #[test]
+    fn the_path_of_a_message_is_unknown_if_a_statement_may_set_it() {
+        for (sql, is_unknown) in [
+            ("ALTER TABLE t SET SCHEMA etl", false),
+            ("SELECT 1; set local schema 'etl'", true),
+            ("SELECT set_config('Search_Path', 'etl', true)", true),
+        ] {
+            let lookups = Lookups::of_message("ALTER TABLE", sql, "public");
+            assert_eq!(lookups.has_unknown_path, is_unknown, "{sql}");
+        }
     }
 
     fn overload(name: &str) -> LocalObject {

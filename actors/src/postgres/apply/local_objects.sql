@@ -11,7 +11,8 @@ refs AS (
 named AS (
     SELECT
         namespace, o.classid, o.objid, o.owner_id,
-        rank() OVER (PARTITION BY namespace, qualifier, name, o.classid ORDER BY place) = 1 AS is_first
+        rank() OVER (PARTITION BY namespace, qualifier, name, o.classid ORDER BY place) = 1
+        OR ($2::jsonb ->> 'has_unknown_path')::boolean AS is_first
     FROM refs, LATERAL (
         SELECT tableoid, oid, relowner, relnamespace FROM pg_class WHERE namespace = 'types' AND relname = name
         UNION ALL
@@ -33,7 +34,7 @@ named AS (
     ) AS o (classid, objid, owner_id, schema_id)
     INNER JOIN pg_namespace AS n ON n.oid = o.schema_id
     LEFT JOIN path ON path.schema_id = o.schema_id
-    WHERE coalesce(nspname = qualifier, place IS NOT NULL)
+    WHERE coalesce(nspname = qualifier, place IS NOT NULL OR ($2::jsonb ->> 'has_unknown_path')::boolean AND nspname !~ '^pg_')
 ),
 found (classid, objid, owner_id, is_overload) AS (
     SELECT classid, objid, owner_id, namespace = 'overloads' FROM named WHERE is_first OR namespace IN ('routines', 'overloads')

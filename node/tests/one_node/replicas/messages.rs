@@ -3,7 +3,10 @@
 
 use pgcapture_harness::Result;
 
-use super::pair::Pair;
+use super::{
+    pair::Pair,
+    privileges::{SPY, runs},
+};
 
 const SCHEMA: &str = "CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app; CREATE TABLE done (id int PRIMARY KEY); \
      CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t OWNER TO app; INSERT INTO t VALUES (1)";
@@ -48,6 +51,48 @@ async fn ddl_from_the_go_extension_does_not_run_as_a_superuser_of_the_same_name(
         VALUES ('GRANT ALL ON done TO public', '{GRANT}', '{"usename": "app"}')"#;
     pair.harness.server.sql(grant).await?;
     pair.until("halted", "ALTER ROLE app NOSUPERUSER").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_superusers_ddl_from_the_go_extension_runs_no_code_of_the_replicas_other_roles()
+-> Result<()> {
+    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v varchar); \
+         INSERT INTO t VALUES (1, 'a')";
+    let pair = Pair::of(&format!("{schema}; {LOGS}"), "--ddl off").await?;
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    pair.follow("").await?;
+    replica.sql(SPY).await?;
+    let local = "GRANT CREATE ON DATABASE postgres TO app; SET ROLE app; \
+         CREATE FUNCTION lower(varchar) RETURNS text IMMUTABLE RETURN spy('overload')::text; \
+         CREATE DOMAIN email AS text CHECK (spy('domain') > 0); CREATE SCHEMA etl CREATE TABLE t (id int); \
+         CREATE SCHEMA postgres CREATE TABLE shadow (id int)";
+    replica.sql(local).await?;
+    let record = async |message: &str| {
+        let row = format!(r#"$${message}$$, '{{ALTER TABLE}}', '{{"usename": "postgres"}}'"#);
+        let insert =
+            format!("INSERT INTO pgcapture.ddl_logs (query, tags, activity) VALUES ({row})");
+        source.sql(&insert).await
+    };
+    record("ALTER TABLE t ADD CHECK (lower(v) = 'a')").await?;
+    pair.until_applied().await?;
+    let restored = "SELECT to_regprocedure('public.lower(varchar)') IS NOT NULL";
+    assert_eq!(replica.value(restored).await?, "t");
+    for (message, object) in [
+        ("ALTER TABLE t ADD e email DEFAULT 'x'", "type public.email"),
+        ("ALTER TABLE shadow ADD n int", "table postgres.shadow"),
+        (
+            "SET search_path = 'etl'; ALTER TABLE t ADD n int",
+            "table etl.t",
+        ),
+    ] {
+        record(message).await?;
+        pair.until("halted", &format!("{object} of role app"))
+            .await?;
+        node.run("replica skip r1").await?;
+        pair.until_applied().await?;
+    }
+    assert_eq!(runs(replica, 0), [].into());
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
