@@ -46,6 +46,7 @@ pub mod planner;
 
 pub mod ddl;
 
+mod command_tag;
 pub mod effects;
 pub mod encoding;
 pub mod evaluation;

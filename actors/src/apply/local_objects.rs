@@ -4,15 +4,14 @@
 
 use pgcapture_engine::apply::{
     conflict::ConflictKind,
-    evaluation::may_evaluate,
     local_objects::{HIDDEN_MAX, LocalObject, Lookups, first_reachable, to_hide},
+    stand_in_schedule::Urgency,
 };
 
 use super::{
-    statement::Statement,
+    statement::{Attempt, Statement},
     writer::{Abort, Writer},
 };
-use crate::postgres::quote_ident;
 
 pub(super) fn local_object_conflict(tag: &str, object: &str) -> ConflictKind {
     let what = format!(
@@ -22,6 +21,13 @@ pub(super) fn local_object_conflict(tag: &str, object: &str) -> ConflictKind {
     ConflictKind::Ddl { what }
 }
 
+/// Continues the error of a statement with the result of [`Writer::elevation_risk`].
+pub(super) fn not_as_superuser(risk: &str) -> String {
+    format!(
+        "; it is not repeated as a superuser, because {risk}; see \"Roles that replay DDL\" in docs/replicas.md"
+    )
+}
+
 impl Writer<'_> {
     /// Returns the local objects that the statement could use.
     pub(super) async fn local_objects(
@@ -29,30 +35,34 @@ impl Writer<'_> {
         statement: &Statement<'_>,
         path: &str,
     ) -> Result<Vec<LocalObject>, Abort> {
+        let lookups = Lookups::of(statement.tag, statement.sql, path, statement.effects);
+        self.look_up(&lookups).await
+    }
+
+    /// Returns the local objects that `lookups` could select.
+    pub(super) async fn look_up(&mut self, lookups: &Lookups) -> Result<Vec<LocalObject>, Abort> {
         if self.options.has_owners || !self.session.is_superuser() {
             return Ok(Vec::new());
         }
-        let lookups = Lookups::of(statement.tag, statement.sql, path, statement.effects);
         self.flush_and_wait().await?;
-        Ok(self.session.local_objects(&lookups).await?)
+        Ok(self.session.local_objects(lookups).await?)
     }
 
-    /// Returns the local objects that a message of the Go program's extension could use, if it runs as the session's role.
-    pub(super) async fn local_objects_of_message(
-        &mut self,
-        tag: &str,
-        sql: &str,
-    ) -> Result<Vec<LocalObject>, Abort> {
-        if !self.options.is_partial_copy() || !self.session.is_superuser() {
-            return Ok(Vec::new());
+    /// Makes the session's role run `attempt` instead of the author's stand-in.
+    pub(super) async fn elevate(&mut self, attempt: &mut Attempt) -> Result<(), Abort> {
+        attempt.heir = attempt.context.role.take();
+        attempt.hidden = to_hide(&self.all_local_overloads().await?);
+        if let Some(setup) = &mut attempt.setup
+            && !self.session.is_superuser()
+        {
+            setup.admit_new_owners();
+            self.note_for_stand_ins(Some(Urgency::Immediate));
         }
-        let path = format!("{}, public", quote_ident(self.options.target.user()));
-        let lookups = Lookups::of_message(tag, sql, &path);
-        Ok(self.session.local_objects(&lookups).await?)
+        Ok(())
     }
 
     /// Returns all local routines and operators.
-    pub(super) async fn all_local_overloads(&mut self) -> Result<Vec<LocalObject>, Abort> {
+    async fn all_local_overloads(&mut self) -> Result<Vec<LocalObject>, Abort> {
         if !self.session.is_superuser() {
             return Ok(Vec::new());
         }
@@ -63,10 +73,10 @@ impl Writer<'_> {
     /// body can name an object too.
     pub(super) async fn elevation_risk(
         &mut self,
-        statement: &Statement<'_>,
+        may_evaluate: bool,
     ) -> Result<Option<String>, Abort> {
         if self.session.is_superuser()
-            && may_evaluate(statement.tag, statement.sql)
+            && may_evaluate
             && let Some(role) = self.session.local_owner().await?
         {
             return Ok(Some(format!("it could run the code of role {role}")));

@@ -13,6 +13,7 @@ use pgcapture_engine::{
         database_name::without_database,
         ddl::{fills_view, with_login, without_data},
         effects::{DroppedObject, Effects},
+        evaluation::may_evaluate,
         fallback::{
             Fallback, FallbackContext, extension_version, is_undefined, needs_type_owner,
             updated_extension,
@@ -34,7 +35,7 @@ use pgcapture_engine::{
 use tracing::{debug, info, warn};
 
 use super::{
-    local_objects::local_object_conflict,
+    local_objects::{local_object_conflict, not_as_superuser},
     own_objects::private_schema_conflict,
     renames::Undone,
     row_by_row::redacted,
@@ -57,12 +58,6 @@ fn would_use(tag: &str, object: &str) -> String {
         "{tag} would use {object}, which it does not use on the source; before you skip the statement, run it on the replica \
          with the schemas and casts that select the source's objects; pgcapture.ddl_logs on the source has its text, role \
          and search_path"
-    )
-}
-
-fn not_as_superuser(risk: &str) -> String {
-    format!(
-        "; it is not repeated as a superuser, because {risk}; see \"Roles that replay DDL\" in docs/replicas.md"
     )
 }
 
@@ -374,7 +369,9 @@ impl Writer<'_> {
             }
             circumstances.is_unneeded |= lacks_objects && undone.count() == rename_count;
             if circumstances.fallback(&error.sqlstate, &tried) == Some(Fallback::AsSuperuser) {
-                risk = self.elevation_risk(statement).await?;
+                risk = self
+                    .elevation_risk(may_evaluate(tag, statement.sql))
+                    .await?;
                 circumstances.risks_local_code = risk.is_some();
             }
             let Some(fallback) = circumstances.fallback(&error.sqlstate, &tried) else {
@@ -443,18 +440,7 @@ impl Writer<'_> {
                 attempt.lent_type = objects.find(|it| it.kind == "type").cloned();
             }
             Some(Fallback::Unrestricted) => attempt.is_unrestricted = true,
-            Some(Fallback::AsSuperuser) => {
-                attempt.heir = attempt.context.role.take();
-                attempt.hidden = to_hide(&self.all_local_overloads().await?);
-                if let Some(setup) = attempt
-                    .setup
-                    .as_mut()
-                    .filter(|_| !self.session.is_superuser())
-                {
-                    setup.admit_new_owners();
-                    self.note_for_stand_ins(Some(Urgency::Immediate));
-                }
-            }
+            Some(Fallback::AsSuperuser) => self.elevate(attempt).await?,
             Some(Fallback::DropByName) => {
                 *attempt = Attempt {
                     hidden: mem::take(&mut attempt.hidden),

@@ -1,9 +1,6 @@
 //! Runs one attempt at a DDL statement inside a savepoint, so that a rejected attempt leaves the transaction usable.
 
-use pgcapture_engine::apply::{
-    fallback::{is_transient, is_undefined},
-    local_objects::Hiding,
-};
+use pgcapture_engine::apply::fallback::{is_transient, is_undefined};
 
 use super::{
     row_by_row::{RELEASE_SAVEPOINT, SAVEPOINT},
@@ -72,8 +69,14 @@ impl Writer<'_> {
                 return Ok(Err(error));
             }
         }
-        if let Err(error) = self.hide(&attempt.hidden).await? {
-            return Ok(Err(error));
+        let hidden = self.session.hide(&attempt.hidden).await;
+        match self.undo_if_rejected(hidden).await? {
+            Ok(()) => {}
+            // An overload's owner has just dropped or renamed it. The statement lacks no object, so the applier starts again.
+            Err(error) if is_undefined(&error.sqlstate) => {
+                return Err(PgError::Server(error).into());
+            }
+            Err(error) => return Ok(Err(error)),
         }
         for table in &attempt.marks_stale {
             self.session.mark_stale(table, true).await?;
@@ -107,32 +110,6 @@ impl Writer<'_> {
                 .and(result);
         }
         self.undo_if_rejected(result).await
-    }
-
-    /// Like [`Self::try_ddl`], for a query string that runs as the session's role.
-    pub(super) async fn try_as_login(
-        &mut self,
-        sql: &str,
-        hidden: &[Hiding],
-    ) -> Result<Result<ReplayEffects, Box<ServerError>>, Abort> {
-        self.savepoint().await?;
-        if let Err(error) = self.hide(hidden).await? {
-            return Ok(Err(error));
-        }
-        let mut result = self.session.run_ddl(sql, None).await;
-        if result.is_ok() {
-            result = self.session.restore_hidden(hidden).await.and(result);
-        }
-        self.undo_if_rejected(result).await
-    }
-
-    async fn hide(&mut self, overloads: &[Hiding]) -> Result<Result<(), Box<ServerError>>, Abort> {
-        let hidden = self.session.hide(overloads).await;
-        match self.undo_if_rejected(hidden).await? {
-            // An overload's owner has just dropped or renamed it. The statement lacks no object, so the applier starts again.
-            Err(error) if is_undefined(&error.sqlstate) => Err(PgError::Server(error).into()),
-            result => Ok(result),
-        }
     }
 
     /// Runs a statement with its stand-in's rights, if it has one. The inner result is the statement's.

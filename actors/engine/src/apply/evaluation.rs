@@ -3,7 +3,7 @@
 //! Two sources of code are not counted: an extension's script, and the constant calls in a partition key, which PostgreSQL evaluates
 //! whenever it loads the key.
 
-use super::ddl::upper_tokens;
+use super::{command_tag::tagged_statements, ddl::upper_tokens};
 
 /// Kinds of objects whose definitions contain no expression.
 const WITHOUT_EXPRESSIONS: [&str; 16] = [
@@ -64,6 +64,13 @@ pub fn may_evaluate(tag: &str, sql: &str) -> bool {
         }
         _ => true,
     }
+}
+
+/// Like [`may_evaluate`], for a query string that the Go program's extension has recorded.
+#[must_use]
+pub fn message_may_evaluate(sql: &str) -> bool {
+    let mut statements = tagged_statements(sql).into_iter();
+    statements.any(|(tag, sql)| !matches!(&*tag, "" | "REVOKE") && may_evaluate(&tag, sql))
 }
 
 /// A default starts with `DEFAULT` or `=`. Outside parentheses, these tokens belong to a `SET` clause.
@@ -135,6 +142,23 @@ mod tests {
         ] {
             let sql = format!("{tag} {rest}");
             assert_eq!(may_evaluate(tag, &sql), expected, "{sql}");
+        }
+    }
+
+    #[test]
+    fn a_message_evaluates_code_if_any_of_its_statements_may() {
+        let harmless =
+            "CREATE EXTENSION dblink; ALTER TABLE t OWNER TO app; REVOKE ALL ON t FROM app; -- end";
+        assert!(!message_may_evaluate(harmless));
+        for more in [
+            "DO 'BEGIN END'",
+            "SET search_path = etl",
+            "CREATE UNIQUE INDEX ON t (v)",
+        ] {
+            assert!(
+                message_may_evaluate(&format!("{more}; {harmless}")),
+                "{more}"
+            );
         }
     }
 }

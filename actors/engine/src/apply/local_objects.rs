@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::{
+    command_tag::tagged_statements,
     ddl::{Kind, Tokens, split, upper_tokens},
     effects::Effects,
     fallback::updated_extension,
@@ -70,8 +71,8 @@ pub fn first_reachable<'a>(found: &'a [LocalObject], hidden: &[Hiding]) -> Optio
 enum Namespace {
     /// Relations and types, of which a name selects the first on the search path.
     Types,
-    /// Like `Types`, for a word that might be something other than a type's name.
-    Domains,
+    /// Like `Types`, for a word that might be something other than a type's name. It covers no relations or composite types.
+    Scalars,
     /// The tables that are declared `OF` the named type.
     TypedTables,
     /// The routines that the statement changes or needs.
@@ -104,8 +105,6 @@ pub struct Lookups {
     operators: String,
     /// Whether every routine and operator counts as an overload.
     calls_anything: bool,
-    /// Whether an unqualified name can select an object in any schema.
-    has_unknown_path: bool,
 }
 
 impl Lookups {
@@ -113,9 +112,10 @@ impl Lookups {
     pub fn of(tag: &str, sql: &str, search_path: &str, effects: Option<&Effects>) -> Self {
         let mentioned = mentions(sql);
         let mut lookups = Self {
+            references: BTreeSet::new(),
             path: Vec::from_iter(mentions(search_path).into_iter().map(|it| it.name)),
             operators: operators(sql),
-            ..Self::default()
+            calls_anything: false,
         };
         let recorded = effects.map(recorded_names).unwrap_or_default();
         let unqualified = mentioned.iter().filter(|it| it.qualifier.is_none());
@@ -142,20 +142,31 @@ impl Lookups {
         lookups
     }
 
-    /// For a query string that the Go program's extension has recorded. No objects are recorded with it, so every name counts.
+    /// For a query string that the Go program's extension has recorded. Its objects are unknown, so any word may name a type.
     #[must_use]
-    pub fn of_message(tag: &str, sql: &str, search_path: &str) -> Self {
-        let mut lookups = Self {
-            calls_anything: true,
-            has_unknown_path: split(sql).into_iter().any(may_set_search_path),
-            ..Self::of(tag, sql, search_path, None)
-        };
-        for it in mentions(sql) {
-            for namespace in [Namespace::Types, Namespace::TypedTables] {
-                lookups.add(namespace, it.qualifier.as_ref(), &it.name);
-            }
+    pub fn of_message(sql: &str, search_path: &str) -> Self {
+        let mut lookups = Self::of("", sql, search_path, None);
+        for (tag, statement) in tagged_statements(sql) {
+            let of_statement = Self::of(&tag, statement, search_path, None);
+            lookups.references.extend(of_statement.references);
         }
+        lookups.add_all_words(Namespace::Scalars, sql);
         lookups
+    }
+
+    /// Like [`Self::of_message`], for a query string that runs as a superuser, and so could alter any relation.
+    #[must_use]
+    pub fn of_elevated_message(sql: &str, search_path: &str) -> Self {
+        let mut lookups = Self::of_message(sql, search_path);
+        lookups.add_all_words(Namespace::Types, sql);
+        lookups.add_all_words(Namespace::TypedTables, sql);
+        lookups
+    }
+
+    fn add_all_words(&mut self, namespace: Namespace, sql: &str) {
+        for it in mentions(sql) {
+            self.add(namespace, it.qualifier.as_ref(), &it.name);
+        }
     }
 
     /// For the objects that [`Effects::drops`] names. It omits the schema `public`, which the replica has not copied.
@@ -211,7 +222,7 @@ impl Mention {
                 self.qualifier.is_some() || before == [":", ":"],
             ),
             (
-                Namespace::Domains,
+                Namespace::Scalars,
                 matches!(before, [_, "AS"]) || next.starts_with(['(', '\'']),
             ),
             // `(value).name` is another way to write `name(value)`.
@@ -224,13 +235,6 @@ impl Mention {
             .filter_map(|(namespace, applies)| applies.then_some(namespace))
             .collect()
     }
-}
-
-fn may_set_search_path(statement: &str) -> bool {
-    let tokens = upper_tokens(statement);
-    let sets_schema =
-        tokens.first().is_some_and(|it| it == "SET") && tokens.iter().any(|it| it == "SCHEMA");
-    sets_schema || statement.to_ascii_lowercase().contains("search_path")
 }
 
 /// Returns the kinds of objects that the names after `ON` can be. The source records no objects for these statements.
@@ -353,7 +357,7 @@ mod tests {
             "Overloads s.F",
             "Overloads *.lower",
             "Types *.email",
-            "Domains *.code",
+            "Scalars *.code",
         ] {
             assert!(found.contains(&expected.to_owned()), "{found:?}");
         }
@@ -403,18 +407,6 @@ mod tests {
             json!({}),
         );
         assert_eq!(found, [""; 0]);
-    }
-
-    #[test]
-    fn the_path_of_a_message_is_unknown_if_a_statement_may_set_it() {
-        for (sql, is_unknown) in [
-            ("ALTER TABLE t SET SCHEMA etl", false),
-            ("SELECT 1; set local schema 'etl'", true),
-            ("SELECT set_config('Search_Path', 'etl', true)", true),
-        ] {
-            let lookups = Lookups::of_message("ALTER TABLE", sql, "public");
-            assert_eq!(lookups.has_unknown_path, is_unknown, "{sql}");
-        }
     }
 
     fn overload(name: &str) -> LocalObject {

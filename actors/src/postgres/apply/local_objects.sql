@@ -11,13 +11,12 @@ refs AS (
 named AS (
     SELECT
         namespace, o.classid, o.objid, o.owner_id,
-        rank() OVER (PARTITION BY namespace, qualifier, name, o.classid ORDER BY place) = 1
-        OR ($2::jsonb ->> 'has_unknown_path')::boolean AS is_first
+        rank() OVER (PARTITION BY namespace, qualifier, name, o.classid ORDER BY place) = 1 AS is_first
     FROM refs, LATERAL (
         SELECT tableoid, oid, relowner, relnamespace FROM pg_class WHERE namespace = 'types' AND relname = name
         UNION ALL
         SELECT tableoid, oid, typowner, typnamespace FROM pg_type
-        WHERE (namespace IN ('types', 'typed_tables') OR namespace = 'domains' AND typtype = 'd') AND typname = name
+        WHERE (namespace IN ('types', 'typed_tables') OR namespace = 'scalars' AND typtype <> 'c') AND typname = name
         UNION ALL
         SELECT tableoid, oid, proowner, pronamespace FROM pg_proc WHERE namespace IN ('routines', 'overloads') AND proname = name
         UNION ALL
@@ -34,7 +33,7 @@ named AS (
     ) AS o (classid, objid, owner_id, schema_id)
     INNER JOIN pg_namespace AS n ON n.oid = o.schema_id
     LEFT JOIN path ON path.schema_id = o.schema_id
-    WHERE coalesce(nspname = qualifier, place IS NOT NULL OR ($2::jsonb ->> 'has_unknown_path')::boolean AND nspname !~ '^pg_')
+    WHERE coalesce(nspname = qualifier, place IS NOT NULL)
 ),
 found (classid, objid, owner_id, is_overload) AS (
     SELECT classid, objid, owner_id, namespace = 'overloads' FROM named WHERE is_first OR namespace IN ('routines', 'overloads')
@@ -69,8 +68,14 @@ found (classid, objid, owner_id, is_overload) AS (
 ),
 local_objects AS (
     SELECT classid, objid, rolname, bool_and(is_overload) AS is_overload FROM found
-    INNER JOIN untrusted AS r ON r.oid = CASE owner_id
-        WHEN 'pg_database_owner'::regrole THEN (SELECT datdba FROM pg_database WHERE datname = current_database()) ELSE owner_id
+    -- A superuser owns the constructors of every range type, but the type's owner chooses their name and signature.
+    CROSS JOIN LATERAL (
+        SELECT coalesce(min(typowner), owner_id) FROM pg_depend AS d
+        INNER JOIN pg_type AS t ON (t.tableoid, t.oid) = (refclassid, refobjid)
+        WHERE (d.classid, d.objid, deptype) = (found.classid, found.objid, 'i') AND d.classid = 'pg_proc'::regclass
+    ) AS controller (role_id)
+    INNER JOIN untrusted AS r ON r.oid = CASE role_id
+        WHEN 'pg_database_owner'::regrole THEN (SELECT datdba FROM pg_database WHERE datname = current_database()) ELSE role_id
     END
     GROUP BY classid, objid, rolname
 )
@@ -80,8 +85,10 @@ SELECT
 FROM local_objects LEFT JOIN LATERAL (
     SELECT
         format('ALTER ROUTINE %s RENAME TO pgcapture_hidden_%s', oid::regprocedure, oid),
-        format('ALTER ROUTINE %s.pgcapture_hidden_%s(%s) RENAME TO %I',
-            pronamespace::regnamespace, oid, oidvectortypes(proargtypes), proname)
+        -- The statement may drop the routine with CASCADE, or rename its schema or the type of an argument.
+        format('DO %L', format(
+            'BEGIN IF EXISTS (SELECT FROM pg_proc WHERE oid = %s) THEN EXECUTE concat(%2$L, %1$s::regprocedure, %3$L); END IF; END',
+            oid, 'ALTER ROUTINE ', format(' RENAME TO %I', proname)))
     FROM pg_proc WHERE tableoid = classid AND oid = objid
     UNION ALL
     -- An operator cannot be renamed. Each gets a schema of its own, because operators from different schemas can be equal.
@@ -89,9 +96,10 @@ FROM local_objects LEFT JOIN LATERAL (
         format('CREATE SCHEMA pgcapture_hidden_%s; ALTER OPERATOR %s SET SCHEMA pgcapture_hidden_%1$s', oid, oid::regoperator),
         -- If the statement has created an equal operator, PostgreSQL's own error names only an index of the catalog.
         format('DO %L', format(
-            'BEGIN ALTER OPERATOR pgcapture_hidden_%s.%s (%s, %s) SET SCHEMA %s; DROP SCHEMA pgcapture_hidden_%1$s; '
-            || 'EXCEPTION WHEN unique_violation THEN RAISE duplicate_function USING MESSAGE = %6$L; END',
-            oid, oprname, coalesce(nullif(oprleft, 0)::regtype::text, 'NONE'), oprright::regtype, oprnamespace::regnamespace,
+            'BEGIN IF EXISTS (SELECT FROM pg_operator WHERE oid = %s) THEN '
+            || 'EXECUTE format(%2$L, %1$s::regoperator, %3$s::regnamespace); END IF; DROP SCHEMA pgcapture_hidden_%1$s; '
+            || 'EXCEPTION WHEN unique_violation THEN RAISE duplicate_function USING MESSAGE = %4$L; END',
+            oid, 'ALTER OPERATOR %s SET SCHEMA %s', oprnamespace,
             format('operator %s of role %I already exists', oid::regoperator, rolname)))
     FROM pg_operator WHERE tableoid = classid AND oid = objid
 ) AS hiding (hide, restore) ON is_overload

@@ -99,6 +99,30 @@ async fn replayed_ddl_never_uses_another_roles_object_on_each_major() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn another_roles_type_cannot_take_the_place_of_a_function_on_each_major() -> Result<()> {
+    let pair = Pair::of(SOURCE, "--tables public.t,public.done").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    pair.follow("").await?;
+    replica.sql(SPY).await?;
+    // The constructor of a range type keeps its name. A call of `upper` with a `varchar` can mean a cast to that enum.
+    let types = "SET ROLE app; CREATE TYPE strpos AS RANGE (subtype = varchar); ALTER TYPE strpos RENAME TO span; \
+         CREATE FUNCTION to_int(span) RETURNS int IMMUTABLE RETURN spy('cast'); \
+         CREATE CAST (span AS int) WITH FUNCTION to_int AS IMPLICIT; CREATE TYPE upper AS ENUM ('a')";
+    replica.sql(types).await?;
+    source
+        .sql("ALTER TABLE t ADD CHECK (strpos(v, v) > 0)")
+        .await?;
+    pair.until_applied().await?;
+    source
+        .sql("ALTER TABLE t ADD CHECK (upper(v) IS NOT NULL)")
+        .await?;
+    pair.until("halted", "type public.upper of role app")
+        .await?;
+    assert_eq!(runs(replica, 0), [].into());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_statement_that_evaluates_code_is_not_repeated_as_a_superuser_beside_other_roles_on_each_major()
 -> Result<()> {
     let pair = Pair::of(SOURCE, "--tables public.t,public.done").await?;

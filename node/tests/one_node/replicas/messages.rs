@@ -53,45 +53,108 @@ async fn ddl_from_the_go_extension_does_not_run_as_a_superuser_of_the_same_name(
     pair.until("halted", "ALTER ROLE app NOSUPERUSER").await
 }
 
+/// Records a superuser's query string without running it on the source.
+async fn record(pair: &Pair, message: &str) -> Result<()> {
+    let row = format!(r#"$q${message}$q$, '{{ALTER TABLE}}', '{{"usename": "postgres"}}'"#);
+    let insert = format!("INSERT INTO pgcapture.ddl_logs (query, tags, activity) VALUES ({row})");
+    pair.harness.server.sql(&insert).await.map(drop)
+}
+
+const ONE_TABLE: &str = "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v varchar); \
+     INSERT INTO t VALUES (1, 'a')";
+
 #[tokio::test(flavor = "multi_thread")]
-async fn a_superusers_ddl_from_the_go_extension_runs_no_code_of_the_replicas_other_roles()
+async fn a_superusers_ddl_from_the_go_extension_gives_the_replicas_other_roles_no_superuser_rights_on_each_major()
 -> Result<()> {
-    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v varchar); \
-         INSERT INTO t VALUES (1, 'a')";
-    let pair = Pair::of(&format!("{schema}; {LOGS}"), "--ddl off").await?;
-    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    let pair = Pair::of(&format!("{ONE_TABLE}; {LOGS}"), "--ddl off").await?;
+    let (replica, node) = (&pair.replica, &pair.harness.node);
     pair.follow("").await?;
     replica.sql(SPY).await?;
     let local = "GRANT CREATE ON DATABASE postgres TO app; SET ROLE app; \
          CREATE FUNCTION lower(varchar) RETURNS text IMMUTABLE RETURN spy('overload')::text; \
          CREATE DOMAIN email AS text CHECK (spy('domain') > 0); CREATE SCHEMA etl CREATE TABLE t (id int); \
-         CREATE SCHEMA postgres CREATE TABLE shadow (id int)";
+         CREATE TABLE status (id int)";
     replica.sql(local).await?;
-    let record = async |message: &str| {
-        let row = format!(r#"$${message}$$, '{{ALTER TABLE}}', '{{"usename": "postgres"}}'"#);
-        let insert =
-            format!("INSERT INTO pgcapture.ddl_logs (query, tags, activity) VALUES ({row})");
-        source.sql(&insert).await
-    };
-    record("ALTER TABLE t ADD CHECK (lower(v) = 'a')").await?;
-    pair.until_applied().await?;
+    for message in [
+        "ALTER TABLE t ADD CHECK (lower(v) = 'a'), ADD status text",
+        "SET search_path = public; ALTER TABLE t ADD n int",
+        "CREATE EXTENSION pg_buffercache; DROP EXTENSION pg_buffercache",
+    ] {
+        record(&pair, message).await?;
+        pair.until_applied().await?;
+    }
     let restored = "SELECT to_regprocedure('public.lower(varchar)') IS NOT NULL";
     assert_eq!(replica.value(restored).await?, "t");
-    for (message, object) in [
-        ("ALTER TABLE t ADD e email DEFAULT 'x'", "type public.email"),
-        ("ALTER TABLE shadow ADD n int", "table postgres.shadow"),
+    for (message, cause) in [
         (
-            "SET search_path = 'etl'; ALTER TABLE t ADD n int",
-            "table etl.t",
+            "ALTER TABLE t ADD e email DEFAULT 'x'",
+            "type public.email of role app",
+        ),
+        (
+            "ALTER TABLE t DROP n; DROP SCHEMA etl CASCADE",
+            "schema etl of role app",
+        ),
+        ("DROP TABLE status", "table public.status of role app"),
+        (
+            "DO 'BEGIN DROP SCHEMA etl CASCADE; END'",
+            "not repeated as a superuser",
         ),
     ] {
-        record(message).await?;
-        pair.until("halted", &format!("{object} of role app"))
-            .await?;
+        record(&pair, message).await?;
+        pair.until("halted", cause).await?;
         node.run("replica skip r1").await?;
         pair.until_applied().await?;
     }
     assert_eq!(runs(replica, 0), [].into());
+
+    // The applier does not see the names in a body.
+    record(&pair, "DO $$ BEGIN PERFORM 'x'::email; END $$").await?;
+    pair.until_applied().await?;
+    let expected = "domain runs as pgcapture_as_postgres".to_owned();
+    assert_eq!(runs(replica, 0), [expected].into());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_superusers_ddl_from_the_go_extension_can_alter_the_objects_of_all_owners() -> Result<()>
+{
+    let pair = Pair::of(&format!("{SCHEMA}; CREATE ROLE heir; {LOGS}"), "--ddl off").await?;
+    pair.follow("").await?;
+    let create =
+        "CREATE SCHEMA s; CREATE TABLE s.made (id int REFERENCES t); ALTER TABLE t ADD n int";
+    let elevated = "CREATE TABLE s.given (); ALTER TABLE s.given OWNER TO heir; CREATE EXTENSION pg_buffercache";
+    for message in [create, elevated] {
+        record(&pair, message).await?;
+    }
+    pair.until_applied().await?;
+    let owners = "SELECT string_agg(tableowner, ' ' ORDER BY tablename) FROM pg_tables WHERE schemaname = 's'";
+    assert_eq!(
+        pair.replica.value(owners).await?,
+        "pgcapture_as_heir pgcapture_as_postgres"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ddl_can_drop_a_hidden_overload_or_rename_its_argument_type_on_each_major() -> Result<()> {
+    let pair = Pair::of(&format!("{ONE_TABLE}; {LOGS}"), "--ddl off").await?;
+    pair.follow("").await?;
+    pair.replica.sql(SPY).await?;
+    let overloads = "SET ROLE app; CREATE FUNCTION dropped(text) RETURNS bool RETURN (SELECT v > $1 FROM t); \
+         CREATE OPERATOR ! (FUNCTION = dropped, RIGHTARG = text); \
+         CREATE FUNCTION \"it's %s\"(t) RETURNS int RETURN 1; CREATE OPERATOR % (FUNCTION = \"it's %s\", RIGHTARG = t)";
+    pair.replica.sql(overloads).await?;
+    let message =
+        "CREATE EXTENSION pg_buffercache; ALTER TABLE t DROP v CASCADE; ALTER TABLE t RENAME TO u";
+    record(&pair, message).await?;
+    pair.until_applied().await?;
+    let left = "SELECT string_agg(name, ', ' ORDER BY name COLLATE \"C\") FROM (\
+          SELECT oid::regprocedure::text, proowner FROM pg_proc UNION ALL SELECT oid::regoperator::text, oprowner FROM pg_operator\
+         ) o (name, owner) WHERE owner = 'app'::regrole";
+    assert_eq!(
+        pair.replica.value(left).await?,
+        "\"it's %s\"(u), %(NONE,u), spy(text)"
+    );
     Ok(())
 }
 
