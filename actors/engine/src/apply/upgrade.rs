@@ -354,7 +354,8 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
                    this encoding", source.lossy_encodings()),
         (differs, "after a cutover, replication back halts at any character that the old encoding lacks", source.narrower_encodings(other)),
         (differs, "missing or different in the other database (see --copy-settings)", lacking(Topic::Settings, Topic::Settings)),
-        (differs, "missing or different on the other server (--copy-roles adds only what is missing)", lacking(Topic::Roles, Topic::Roles)),
+        (differs, "missing or different on the other server (--copy-roles adds only what is missing; if a role was renamed, \
+                   rename it there too, instead of copying it)", lacking(Topic::Roles, Topic::Roles)),
         (differs, "only in the other database", other.names_not_in(source, Topic::Settings)),
         (differs, "only on the other server", other.names_not_in(source, Topic::Roles)),
         (differs, "roles whose stored passwords differ", source.differing_passwords(other)),

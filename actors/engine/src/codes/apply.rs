@@ -89,8 +89,9 @@ pub const ROW_EXISTS: ErrorCode = ErrorCode {
     code: "PGC-A07",
     title: "a new row conflicts with an existing row",
     text: "A row from the source cannot be written, because the database has a row with the same key, or \
-           with the same value in another unique column. Another client has written to the table.",
-    next: "delete the conflicting row, or choose another conflict rule",
+           with the same value in another unique column. Another client has written to the table. \
+           The conflict policy `overwrite` replaces only a row that has the key of an inserted row.",
+    next: "delete the conflicting row on the replica",
 };
 
 pub const VALUES_REJECTED: ErrorCode = ErrorCode {

@@ -68,8 +68,7 @@ pub const DIFFERS: ErrorCode = ErrorCode {
     title: "the two databases differ",
     text: "No data is lost, but the application may behave differently. For example, text may sort in a \
            different order, a setting may have a different value, or an extension may be newer.",
-    next: "remove the difference before the cutover if you can, and test the application against the other database. \
-           If a role was renamed, rename it on the other server too, instead of copying it",
+    next: "remove the difference before the cutover if you can, and test the application against the other database",
 };
 
 pub const CANNOT_FENCE: ErrorCode = ErrorCode {

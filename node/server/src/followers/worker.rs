@@ -29,7 +29,7 @@ use pgcapture_engine::{
     },
     backoff::Backoff,
     checkpoint::Checkpoint,
-    cluster::{Command, Follower, FollowerAction},
+    cluster::{Command, ConflictRule, Follower, FollowerAction},
     codes::{self, apply, initial_copy::LOG_STARTS_TOO_LATE},
     lsn::{Lsn, PgTime},
     slot::fence::SessionOwner,
@@ -377,6 +377,7 @@ impl Worker {
 struct StatusTracker {
     replica: String,
     source: String,
+    on_conflict: ConflictRule,
     is_of_upgrade: bool,
     started_at: PgTime,
     /// When the replica was last caught up.
@@ -393,6 +394,7 @@ impl StatusTracker {
         Self {
             replica: follower.name.clone(),
             source: follower.source.clone(),
+            on_conflict: follower.on_conflict,
             is_of_upgrade: false,
             started_at: clock::now(),
             caught_up_at: PgTime(0),
@@ -479,9 +481,11 @@ impl StatusTracker {
             next += &format!(". To skip this change: pgcapture replica skip {name}");
         }
         if cause == HaltCause::RowConflict {
+            next += &format!(". To copy the table again: pgcapture replica recopy {name} TABLE");
+        }
+        if cause == HaltCause::RowConflict && self.on_conflict == ConflictRule::Halt {
             next += &format!(
-                ". To copy the table again: pgcapture replica recopy {name} TABLE. \
-                 To stop halting at conflicts: pgcapture replica set {name} --on-conflict overwrite"
+                ". To stop halting at conflicts: pgcapture replica set {name} --on-conflict overwrite"
             );
         }
         Diagnostic { next, ..diagnostic }

@@ -192,7 +192,10 @@ async fn check_features(
             &codes::NOT_REPLICATED,
             "DDL is not captured",
         );
-        let next = "run `pgcapture source ddl install SOURCE`, or do not change the schema until the upgrade is finished";
+        let next = format!(
+            "run `pgcapture source ddl install {}`, or do not change the schema until the upgrade is finished",
+            source.name
+        );
         plan.checks.push(check.next(next));
     }
     Ok(())
@@ -280,6 +283,13 @@ impl Upgrades {
         check_extensions(&mut plan, from, to, is_new).await?;
         check_features(&mut plan, source, from, to, is_new, options.is_partial).await?;
         self.check_own(&mut plan, source);
+        for check in plan
+            .checks
+            .iter_mut()
+            .filter(|it| it.code == codes::LEFT_BEHIND.code)
+        {
+            check.next = check.next.replace("SOURCE", &source.name);
+        }
         let [old, new] = [from, to].map(|it| it.connection().server_version() / 10_000);
         let sequences = ours.count(Topic::Sequences);
         plan.note(format!(
@@ -302,10 +312,13 @@ impl Upgrades {
         let narrow: Vec<_> = narrow.map(|it| it.name).collect();
         if !narrow.is_empty() {
             let text = format!(
-                "first create these tables in the replicas that do not have them: {}",
+                "these replicas halt if they lack one of the tables that get REPLICA IDENTITY FULL: {}",
                 listed(&narrow)
             );
-            plan.warn(&codes::NOT_REPLICATED, text);
+            let check = Check::with_code(CheckSeverity::Warning, &codes::NOT_REPLICATED, text);
+            plan.checks.push(check.next(
+                "create any missing tables there; a replica of a source that captures DDL usually has them already",
+            ));
         }
     }
 

@@ -6,7 +6,7 @@ use pgcapture_actors::postgres::{Config, copy::LACKS_MEMBERSHIP, upgrade::Databa
 use pgcapture_config::check::Check;
 use pgcapture_engine::{
     apply::upgrade::listed,
-    cluster::{FollowerAction, Source, UpgradeCommand},
+    cluster::{Follower, FollowerAction, Source, UpgradeCommand},
     codes::{
         initial_copy::{
             DATABASE_PRIVILEGES, OID_COLUMNS, OTHER_LOCALE, PROMOTED_ROLE, REFERS_TO_UNCAPTURED,
@@ -70,6 +70,7 @@ impl Upgrades {
             if !dry_run && !plan.has_errors() {
                 Box::pin(self.apply_options(&source, &other, options)).await?;
                 self.commit(name, start(replica.name.clone())).await?;
+                self.await_end_of_table_warning(&replica).await;
                 // The replica may have halted at a role that it now has.
                 if options.globals.roles
                     && self.followers.status(&replica).state == FollowerState::Halted
@@ -122,6 +123,17 @@ impl Upgrades {
             None => plan.checks = added.checks,
         }
         Ok(plan)
+    }
+
+    /// The replica notices newly captured tables by polling. Until then, its status advises the command that has just run.
+    async fn await_end_of_table_warning(&self, replica: &Follower) {
+        let deadline = Instant::now() + NEW_TABLES_WAIT_MAX;
+        let diagnostic = || self.followers.status(replica).diagnostic;
+        while diagnostic().is_some_and(|it| it.code == LEFT_BEHIND.code)
+            && Instant::now() < deadline
+        {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     async fn add_replica(

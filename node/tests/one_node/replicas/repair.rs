@@ -111,6 +111,25 @@ async fn recopy_replaces_the_rows_of_a_running_a_halted_and_a_paused_replica() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn overwrite_is_not_advised_for_a_conflict_that_it_has_not_resolved() -> Result<()> {
+    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, name text UNIQUE)";
+    let pair = Pair::of(schema, "").await?;
+    let node = &pair.harness.node;
+    pair.follow("--on-conflict overwrite").await?;
+    pair.replica.sql("INSERT INTO t VALUES (99, 'x')").await?;
+    pair.harness
+        .server
+        .sql("INSERT INTO t VALUES (1, 'x')")
+        .await?;
+    until_halted(node, "r1", "PGC-A07").await?;
+    let advice = node.json("replica show r1").await?["trouble"].to_string();
+    assert!(advice.contains("replica recopy r1"), "{advice}");
+    assert!(!advice.contains("overwrite"), "{advice}");
+    node.run("replica recopy r1 t").await?;
+    pair.until_equal().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_replica_of_an_upgrade_is_repaired_before_and_after_the_cutover() -> Result<()> {
     let mut pair = Pair::of(TABLES, "").await?;
     let (old, new) = (&pair.harness.server, &pair.replica);

@@ -178,8 +178,7 @@ async fn a_table_that_the_source_does_not_capture_is_reported_at_once() -> Resul
          replica verify shop-upgrade # all equal",
     )
     .await?;
-    let is_silent = |it: &serde_json::Value| !is_warned(it);
-    node.until("replica show shop-upgrade", is_silent).await?;
+    assert!(!is_warned(&node.json("replica show shop-upgrade").await?));
     node.run("source set shop --tables '*.*'\nupgrade start shop --to $NEW")
         .await?;
     new.until("TABLE tenant.orders", "1").await?;
