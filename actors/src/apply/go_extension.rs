@@ -177,9 +177,18 @@ impl Writer<'_> {
         let mut setup = Setup::of(&author.name, sql, None, &[]);
         self.ask_source_for_rights(&author.name, None, &mut setup)
             .await?;
+        let mut context = author.context().for_stand_in();
+        // Another role's schema with the author's name would receive the new objects.
+        if !self
+            .look_up(&Lookups::of_schema(&author.name))
+            .await?
+            .is_empty()
+        {
+            "public".clone_into(&mut context.search_path);
+        }
         Ok(Attempt {
             sql: with_stand_ins(sql, &author.name),
-            context: author.context().for_stand_in(),
+            context,
             setup: Some(setup),
             ..Attempt::default()
         })

@@ -66,11 +66,16 @@ pub fn may_evaluate(tag: &str, sql: &str) -> bool {
     }
 }
 
-/// Like [`may_evaluate`], for a query string that the Go program's extension has recorded.
+/// Like [`may_evaluate`], for a query string that the Go program's extension has recorded. `DROP OWNED` counts too, because it
+/// also reaches objects that its text does not name.
 #[must_use]
 pub fn message_may_evaluate(sql: &str) -> bool {
     let mut statements = tagged_statements(sql).into_iter();
-    statements.any(|(tag, sql)| !matches!(&*tag, "" | "REVOKE") && may_evaluate(&tag, sql))
+    statements.any(|(tag, sql)| match tag.as_str() {
+        "" | "REVOKE" => false,
+        "DROP OWNED" => true,
+        _ => may_evaluate(&tag, sql),
+    })
 }
 
 /// A default starts with `DEFAULT` or `=`. Outside parentheses, these tokens belong to a `SET` clause.
@@ -88,7 +93,7 @@ fn has_parameter_default(tokens: &[String]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::may_evaluate;
+    use super::*;
 
     #[test]
     fn only_statements_without_expressions_or_scans_evaluate_nothing() {
@@ -152,6 +157,7 @@ mod tests {
         assert!(!message_may_evaluate(harmless));
         for more in [
             "DO 'BEGIN END'",
+            "DROP OWNED BY app",
             "SET search_path = etl",
             "CREATE UNIQUE INDEX ON t (v)",
         ] {

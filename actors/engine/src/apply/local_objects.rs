@@ -163,6 +163,13 @@ impl Lookups {
         lookups
     }
 
+    #[must_use]
+    pub fn of_schema(name: &str) -> Self {
+        let mut lookups = Self::default();
+        lookups.add(Namespace::Schemas, None, name);
+        lookups
+    }
+
     fn add_all_words(&mut self, namespace: Namespace, sql: &str) {
         for it in mentions(sql) {
             self.add(namespace, it.qualifier.as_ref(), &it.name);

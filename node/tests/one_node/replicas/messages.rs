@@ -73,11 +73,12 @@ async fn a_superusers_ddl_from_the_go_extension_gives_the_replicas_other_roles_n
     let local = "GRANT CREATE ON DATABASE postgres TO app; SET ROLE app; \
          CREATE FUNCTION lower(varchar) RETURNS text IMMUTABLE RETURN spy('overload')::text; \
          CREATE DOMAIN email AS text CHECK (spy('domain') > 0); CREATE SCHEMA etl CREATE TABLE t (id int); \
-         CREATE TABLE status (id int)";
+         CREATE TABLE status (id int); CREATE SCHEMA postgres; GRANT ALL ON SCHEMA postgres TO PUBLIC";
     replica.sql(local).await?;
     for message in [
         "ALTER TABLE t ADD CHECK (lower(v) = 'a'), ADD status text",
         "SET search_path = public; ALTER TABLE t ADD n int",
+        "CREATE TABLE made (); DROP TABLE public.made",
         "CREATE EXTENSION pg_buffercache; DROP EXTENSION pg_buffercache",
     ] {
         record(&pair, message).await?;
@@ -94,6 +95,7 @@ async fn a_superusers_ddl_from_the_go_extension_gives_the_replicas_other_roles_n
             "ALTER TABLE t DROP n; DROP SCHEMA etl CASCADE",
             "schema etl of role app",
         ),
+        ("DROP OWNED BY app", "not repeated as a superuser"),
         ("DROP TABLE status", "table public.status of role app"),
         (
             "DO 'BEGIN DROP SCHEMA etl CASCADE; END'",
