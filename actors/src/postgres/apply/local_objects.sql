@@ -87,7 +87,8 @@ FROM local_objects LEFT JOIN LATERAL (
         format('ALTER ROUTINE %s RENAME TO pgcapture_hidden_%s', oid::regprocedure, oid),
         -- The statement may drop the routine with CASCADE, or rename its schema or the type of an argument.
         format('DO %L', format(
-            'BEGIN IF EXISTS (SELECT FROM pg_proc WHERE oid = %s) THEN EXECUTE concat(%2$L, %1$s::regprocedure, %3$L); END IF; END',
+            'BEGIN IF EXISTS (SELECT FROM pg_proc WHERE oid = %s) THEN '
+            || 'EXECUTE concat(%2$L, %1$s::regprocedure, %3$L); END IF; END',
             oid, 'ALTER ROUTINE ', format(' RENAME TO %I', proname)))
     FROM pg_proc WHERE tableoid = classid AND oid = objid
     UNION ALL
