@@ -31,6 +31,7 @@ mod cluster {
     mod sdk;
     mod sinks;
     mod slow_disk;
+    mod stalls;
     mod starting;
     mod stops;
     mod take_over;

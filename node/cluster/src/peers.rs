@@ -40,7 +40,7 @@ pub use self::routes::VARIABLE as ROUTES_VARIABLE;
 /// A peer that does not accept a connection within this time counts as unreachable for now.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The interval of HTTP/2 keepalive pings to an idle peer, and also the timeout of a ping.
+/// The interval of HTTP/2 keepalive pings to an idle peer, and also the shortest timeout of a ping.
 const KEEPALIVE: Duration = Duration::from_secs(1);
 
 /// The HTTP/2 flow control window of one stream. It allows 1 GB/s at 1 ms of latency between nodes.
@@ -74,6 +74,8 @@ struct ConnectOptions {
     routes: Routes,
     /// The stream window derived from the memory limit. If set, it overrides [`STREAM_WINDOW_BYTES`].
     stream_window: Option<u32>,
+    /// How long a peer may stall before its connection is closed, which ends all calls on it.
+    stall_max: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -118,6 +120,7 @@ impl Peers {
         let window = u32::try_from(config.limits.memory_limit().peer_window()).ok();
         let options = ConnectOptions {
             stream_window: window.map(|it| it.clamp(STREAM_WINDOW_BYTES_MIN, STREAM_WINDOW_BYTES)),
+            stall_max: config.raft.lease.0,
             tls,
             token: PeerToken(token),
             routes: Routes::from_environment()?,
@@ -136,7 +139,11 @@ impl Peers {
     pub fn for_heartbeats(&self, runtime: Handle) -> Self {
         Self {
             inner: Arc::new(Inner {
-                options: self.inner.options.clone(),
+                // Closing such a connection loses nothing, and a new one recovers sooner from a partition.
+                options: ConnectOptions {
+                    stall_max: Duration::ZERO,
+                    ..self.inner.options.clone()
+                },
                 heartbeat_runtime: Some(runtime),
                 channels: Mutex::default(),
             }),
@@ -180,7 +187,7 @@ impl Peers {
         let endpoint = Endpoint::from_shared(format!("{scheme}://{target}"))?
             .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(KEEPALIVE)
-            .keep_alive_timeout(KEEPALIVE)
+            .keep_alive_timeout(self.inner.options.stall_max.max(KEEPALIVE))
             .keep_alive_while_idle(true)
             .initial_stream_window_size(
                 self.inner

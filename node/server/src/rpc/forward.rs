@@ -12,7 +12,7 @@ mod deadline;
 pub mod dumps;
 mod unary;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, error::Error as _, iter::successors, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -260,9 +260,12 @@ impl Target {
         if !is_lost || response.metadata().get(CODE_KEY).is_some() {
             return response;
         }
-        let why = match response.message() {
-            "" => response.code().description(),
-            message => message,
+        // The message of a transport failure can be as vague as "http2 error".
+        let cause = successors(response.source(), |it| (*it).source()).last();
+        let why = match (cause, response.message()) {
+            (Some(cause), _) => cause.to_string(),
+            (None, "") => response.code().description().to_owned(),
+            (None, message) => message.to_owned(),
         };
         let what = format!(
             "node {} at {} is not responding: {why}",

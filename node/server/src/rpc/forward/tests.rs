@@ -102,6 +102,7 @@ async fn an_unreachable_node_is_reported_by_name_with_a_next_step() {
         status.message().contains("node n2 at 127.0.0.1:"),
         "{status}"
     );
+    assert!(status.message().contains("refused"), "{status}");
     assert!(status.message().contains("; next: "), "{status}");
 }
 
