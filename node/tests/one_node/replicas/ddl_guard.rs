@@ -156,6 +156,10 @@ async fn the_guard_of_an_upgrade_is_always_on_the_database_that_is_not_the_sourc
         assert_eq!(source.value(GUARD_OBJECTS).await?, "0");
         assert_eq!(as_app(source, "CREATE INDEX ON t (v)").await?, None);
         replica.until(GUARD_OBJECTS, "4").await?;
+        // Until it is rolled back, a rejected statement holds the name that the replayed one needs.
+        let indexes = "SELECT count(*) FROM pg_indexes WHERE tablename = 't'";
+        let count = source.value(indexes).await?;
+        replica.until(indexes, &count).await?;
     }
     node.run("upgrade finish shop --yes").await?;
     for server in [old, new] {
