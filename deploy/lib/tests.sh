@@ -257,8 +257,15 @@ print_failures() {
         /^ +([0-9]+: |at [.\/])/ { next }
         title && NF { kept[count++] = $0 }
     ' "$logs"/*.log
-    # Long lines can push the titles out as well.
-    sed -n 's/^---- \(.*\) stdout ----$/failed: \1/p' "$logs"/*.log
+    # Long lines can push all that out as well, so end with one line for each test: its name, and its panic or error.
+    awk '
+        function flush() { if (name) print "failed: " name ":" substr(cause, 1, 300); name = cause = ""; left = 0 }
+        /^---- .* stdout ----$/ { flush(); name = $2; next }
+        /^failures:$/ { flush() }
+        !cause && /panicked at|^Error: / { left = 3 }
+        name && NF && left-- > 0 { cause = cause " " $0 }
+        END { flush() }
+    ' "$logs"/*.log
 }
 
 report() {
