@@ -7,6 +7,7 @@ use pgcapture_engine::{
         conflict::ConflictKind,
         ddl::Context,
         evaluation::message_may_evaluate,
+        fallback::FallbackContext,
         grants::without_grants,
         local_objects::{Lookups, first_reachable, to_hide},
         owner_clauses::named_owners,
@@ -63,6 +64,16 @@ impl Writer<'_> {
         login: Option<String>,
     ) -> Result<Vec<RowsWritten>, Abort> {
         self.begin_ddl().await?;
+        // The extension records no login role if the role was dropped during its session.
+        if login.is_none() && self.options.upstream.is_some() && self.session.is_superuser() {
+            let what = format!(
+                "{tag}: the source did not record the statement's role; if you trust the statement in \
+                 pgcapture.ddl_logs, run it on the replica before you skip it"
+            );
+            self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
+                .await?;
+            return Ok(Vec::new());
+        }
         let author = self.message_author(login).await?;
         let restricted = author.as_ref().filter(|it| !it.is_superuser);
         let role = restricted.map(|it| it.name.as_str());
@@ -138,25 +149,25 @@ impl Writer<'_> {
     ) -> Result<Outcome, Abort> {
         let mut attempt = self.stand_in_attempt(at, sql, author).await?;
         let path = attempt.context.search_path.clone();
-        let local = self.look_up(&Lookups::of_message(sql, &path)).await?;
+        let local = self.look_up(|| Lookups::of_message(sql, &path)).await?;
         attempt.hidden = to_hide(&local);
         if let Some(object) = first_reachable(&local, &attempt.hidden) {
             return Ok(Err(local_object_conflict(tag, &object.description)));
         }
+        let circumstances = FallbackContext {
+            is_by_superuser: author.is_superuser,
+            ..self.circumstances(tag)
+        };
         let denial = match self.try_ddl(&attempt).await? {
-            Err(error)
-                if author.is_superuser && self.circumstances(tag).is_denied(&error.sqlstate) =>
-            {
-                error
-            }
+            Err(error) if circumstances.may_elevate(&error.sqlstate) => error,
             result => return Ok(result.map_err(|error| rejection(tag, &error, ""))),
         };
         if let Some(risk) = self.elevation_risk(message_may_evaluate(sql)).await? {
             return Ok(Err(rejection(tag, &denial, &not_as_superuser(&risk))));
         }
-        self.elevate(&mut attempt).await?;
+        self.elevate(&mut attempt);
         let local = self
-            .look_up(&Lookups::of_elevated_message(sql, &path))
+            .look_up(|| Lookups::of_elevated_message(sql, &path))
             .await?;
         if let Some(object) = first_reachable(&local, &attempt.hidden) {
             return Ok(Err(local_object_conflict(tag, &object.description)));
@@ -180,7 +191,7 @@ impl Writer<'_> {
         let mut context = author.context().for_stand_in();
         // Another role's schema with the author's name would receive the new objects.
         if !self
-            .look_up(&Lookups::of_schema(&author.name))
+            .look_up(|| Lookups::of_schema(&author.name))
             .await?
             .is_empty()
         {

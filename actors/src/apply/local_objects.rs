@@ -4,7 +4,7 @@
 
 use pgcapture_engine::apply::{
     conflict::ConflictKind,
-    local_objects::{HIDDEN_MAX, LocalObject, Lookups, first_reachable, to_hide},
+    local_objects::{LocalObject, Lookups},
     stand_in_schedule::Urgency,
 };
 
@@ -35,59 +35,50 @@ impl Writer<'_> {
         statement: &Statement<'_>,
         path: &str,
     ) -> Result<Vec<LocalObject>, Abort> {
-        let lookups = Lookups::of(statement.tag, statement.sql, path, statement.effects);
-        self.look_up(&lookups).await
+        self.look_up(|| Lookups::of(statement.tag, statement.sql, path, statement.effects))
+            .await
     }
 
     /// Returns the local objects that `lookups` could select.
-    pub(super) async fn look_up(&mut self, lookups: &Lookups) -> Result<Vec<LocalObject>, Abort> {
+    pub(super) async fn look_up(
+        &mut self,
+        lookups: impl FnOnce() -> Lookups,
+    ) -> Result<Vec<LocalObject>, Abort> {
         if self.options.has_owners || !self.session.is_superuser() {
             return Ok(Vec::new());
         }
         self.flush_and_wait().await?;
-        Ok(self.session.local_objects(lookups).await?)
+        Ok(self.session.local_objects(&lookups()).await?)
     }
 
     /// Makes the session's role run `attempt` instead of the author's stand-in.
-    pub(super) async fn elevate(&mut self, attempt: &mut Attempt) -> Result<(), Abort> {
+    pub(super) fn elevate(&mut self, attempt: &mut Attempt) {
         attempt.heir = attempt.context.role.take();
-        attempt.hidden = to_hide(&self.all_local_overloads().await?);
         if let Some(setup) = &mut attempt.setup
             && !self.session.is_superuser()
         {
             setup.admit_new_owners();
             self.note_for_stand_ins(Some(Urgency::Immediate));
         }
-        Ok(())
-    }
-
-    /// Returns all local routines and operators.
-    async fn all_local_overloads(&mut self) -> Result<Vec<LocalObject>, Abort> {
-        if !self.session.is_superuser() {
-            return Ok(Vec::new());
-        }
-        Ok(self.session.local_objects(&Lookups::of_any_call()).await?)
     }
 
     /// Returns why the statement must not run as the session's role. [`Self::local_objects`] cannot tell, because a function's
-    /// body can name an object too.
+    /// body or an extension's script can name an object too.
     pub(super) async fn elevation_risk(
         &mut self,
         may_evaluate: bool,
     ) -> Result<Option<String>, Abort> {
-        if self.session.is_superuser()
-            && may_evaluate
-            && let Some(role) = self.session.local_owner().await?
-        {
-            return Ok(Some(format!("it could run the code of role {role}")));
+        if !self.session.is_superuser() {
+            return Ok(None);
         }
-        let overloads = self.all_local_overloads().await?;
-        let exposed = first_reachable(&overloads, &to_hide(&overloads));
-        Ok(exposed.map(|it| {
-            format!(
-                "other roles own more than {HIDDEN_MAX} functions and operators, such as {}",
-                it.description
-            )
-        }))
+        let Some(role) = self.session.local_owner().await? else {
+            return Ok(None);
+        };
+        let risk = format!("it could run the code of role {role}");
+        if may_evaluate {
+            return Ok(Some(risk));
+        }
+        let table = self.session.table_with_code_in_key().await?;
+        Ok(table.map(|it| format!("{risk} through the partition key of {it}")))
     }
 }

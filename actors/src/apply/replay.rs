@@ -202,10 +202,9 @@ impl Writer<'_> {
         }
     }
 
-    fn log_fallback(&self, statement: &Statement<'_>, error: &ServerError, fallback: Fallback) {
-        let reason = redacted(error);
+    fn log_fallback(&self, statement: &Statement<'_>, reason: &str, fallback: Fallback) {
         if fallback == Fallback::Skip {
-            self.log_omitted(statement, &reason);
+            self.log_omitted(statement, reason);
         } else if fallback == Fallback::WithoutData {
             warn!(
                 log = self.options.id,
@@ -374,6 +373,12 @@ impl Writer<'_> {
                     .await?;
                 circumstances.risks_local_code = risk.is_some();
             }
+            let advice = risk
+                .as_deref()
+                .filter(|_| circumstances.is_denied(&error.sqlstate))
+                .map(not_as_superuser)
+                .unwrap_or_default();
+            let reason = format!("{}{advice}", redacted(&error));
             let Some(fallback) = circumstances.fallback(&error.sqlstate, &tried) else {
                 let stand_in = attempt
                     .context
@@ -383,14 +388,9 @@ impl Writer<'_> {
                 let role = stand_in
                     .map(|it| format!(" as the stand-in role {it}"))
                     .unwrap_or_default();
-                let reason = risk
-                    .as_deref()
-                    .filter(|_| circumstances.is_denied(&error.sqlstate))
-                    .map(not_as_superuser)
-                    .unwrap_or_default();
-                break format!("{tag}{role}: {}{reason}", redacted(&error));
+                break format!("{tag}{role}: {reason}");
             };
-            self.log_fallback(statement, &error, fallback);
+            self.log_fallback(statement, &reason, fallback);
             if fallback == Fallback::Skip {
                 self.record_omitted_rename(at, attempt);
                 return Ok(None);
@@ -440,7 +440,7 @@ impl Writer<'_> {
                 attempt.lent_type = objects.find(|it| it.kind == "type").cloned();
             }
             Some(Fallback::Unrestricted) => attempt.is_unrestricted = true,
-            Some(Fallback::AsSuperuser) => self.elevate(attempt).await?,
+            Some(Fallback::AsSuperuser) => self.elevate(attempt),
             Some(Fallback::DropByName) => {
                 *attempt = Attempt {
                     hidden: mem::take(&mut attempt.hidden),

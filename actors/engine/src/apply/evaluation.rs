@@ -1,17 +1,16 @@
 //! Decides whether a DDL statement can evaluate an expression, and so run code that its text does not name.
 //!
-//! Two sources of code are not counted: an extension's script, and the constant calls in a partition key, which PostgreSQL evaluates
-//! whenever it loads the key.
+//! The text cannot tell whether a statement loads a partition key, whose constant calls PostgreSQL then evaluates. The caller must
+//! look for such keys in the catalog.
 
-use super::{command_tag::tagged_statements, ddl::upper_tokens};
+use super::{command_tag::tagged_statements, ddl::upper_tokens, fallback::updated_extension};
 
 /// Kinds of objects whose definitions contain no expression.
-const WITHOUT_EXPRESSIONS: [&str; 16] = [
+const WITHOUT_EXPRESSIONS: [&str; 15] = [
     "ACCESS METHOD",
     "CAST",
     "COLLATION",
     "CONVERSION",
-    "EXTENSION",
     "FOREIGN DATA WRAPPER",
     "LANGUAGE",
     "OPERATOR",
@@ -39,6 +38,7 @@ pub fn may_evaluate(tag: &str, sql: &str) -> bool {
         ("COMMENT" | "DROP" | "SECURITY", _)
         | ("CREATE", "TYPE")
         | ("ALTER", "AGGREGATE" | "FUNCTION" | "PROCEDURE" | "ROUTINE") => false,
+        ("ALTER", "EXTENSION") => updated_extension(tag, sql).is_some(),
         (_, kind) if WITHOUT_EXPRESSIONS.contains(&kind) => false,
         // PostgreSQL checks the constants in a body in SQL, which can call the checks of domains.
         ("CREATE", "FUNCTION" | "PROCEDURE") => {
@@ -134,7 +134,9 @@ mod tests {
                 "p(v code) SET work_mem = DEFAULT LANGUAGE c AS 'lib'",
                 false,
             ),
-            ("CREATE EXTENSION", "postgis", false),
+            ("CREATE EXTENSION", "postgis", true),
+            ("ALTER EXTENSION", "postgis UPDATE", true),
+            ("ALTER EXTENSION", "postgis ADD TYPE t", false),
             ("CREATE FOREIGN TABLE", "f (v text) SERVER s", false),
             (
                 "CREATE FOREIGN TABLE",
@@ -153,7 +155,7 @@ mod tests {
     #[test]
     fn a_message_evaluates_code_if_any_of_its_statements_may() {
         let harmless =
-            "CREATE EXTENSION dblink; ALTER TABLE t OWNER TO app; REVOKE ALL ON t FROM app; -- end";
+            "DROP EXTENSION dblink; ALTER TABLE t OWNER TO app; REVOKE ALL ON t FROM app; -- end";
         assert!(!message_may_evaluate(harmless));
         for more in [
             "DO 'BEGIN END'",

@@ -138,9 +138,9 @@ impl FallbackContext<'_> {
             && !makes_view
             && CAUSED_BY_ROWS.iter().any(|it| sqlstate.starts_with(it));
         let is_denied = self.is_denied(sqlstate);
-        let is_denied_to_stand_in = is_denied && self.has_stand_in;
-        let may_elevate =
-            self.is_by_superuser && !self.risks_local_code || self.updates_trusted_extension;
+        let may_elevate = self.may_elevate(sqlstate);
+        // The initial copy omits such an extension too, unless a table uses it.
+        let omits_extension = is_denied && self.risks_local_code && self.tag == "CREATE EXTENSION";
         let lacks_object = is_denied || is_undefined(sqlstate);
         let is_drop = self.names_drops && self.tag.starts_with("DROP ");
         let fallbacks = [
@@ -156,25 +156,35 @@ impl FallbackContext<'_> {
             (Fallback::EmptyPartitions, is_of_rows),
             (
                 Fallback::AskSourceForRights,
-                is_denied_to_stand_in && !may_elevate,
+                is_denied && self.has_stand_in && !may_elevate,
             ),
             (
                 Fallback::LendOwnership,
                 is_denied && self.has_owners && self.needs_type_owner,
             ),
             (Fallback::Unrestricted, is_denied && self.only_sets_role),
-            (Fallback::AsSuperuser, is_denied_to_stand_in && may_elevate),
+            (Fallback::AsSuperuser, may_elevate),
             (Fallback::DropByName, lacks_object && is_drop),
             (Fallback::WithoutData, makes_view),
             (
                 Fallback::Skip,
-                self.may_always_omit() || self.is_unneeded && is_undefined(sqlstate),
+                self.may_always_omit()
+                    || omits_extension
+                    || self.is_unneeded && is_undefined(sqlstate),
             ),
         ];
         let mut possible = fallbacks.into_iter().filter(|(_, applies)| *applies);
         possible
             .find(|(fallback, _)| !tried.contains(fallback))
             .map(|(fallback, _)| fallback)
+    }
+
+    /// Returns whether the replica's role may repeat a statement that has failed for the author's stand-in.
+    #[must_use]
+    pub fn may_elevate(&self, sqlstate: &str) -> bool {
+        self.has_stand_in
+            && self.is_denied(sqlstate)
+            && (self.is_by_superuser && !self.risks_local_code || self.updates_trusted_extension)
     }
 
     /// Returns whether an error can mean a missing privilege.
@@ -280,7 +290,12 @@ mod tests {
             risks_local_code: true,
             ..create
         };
-        assert_eq!(all(create, "42501"), [AskSourceForRights]);
+        assert_eq!(all(create, "42501"), [AskSourceForRights, Skip]);
+        let update = FallbackContext {
+            tag: "ALTER EXTENSION",
+            ..create
+        };
+        assert_eq!(all(update, "42501"), [AskSourceForRights]);
     }
 
     #[test]

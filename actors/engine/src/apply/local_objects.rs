@@ -16,7 +16,7 @@ use super::{
 };
 
 /// Maximum number of overloads that are hidden from one statement. Each takes an entry in the server's shared lock table.
-pub const HIDDEN_MAX: usize = 1000;
+const HIDDEN_MAX: usize = 1000;
 
 /// The operators that PostgreSQL looks up by name for one of [`IMPLYING_WORDS`].
 const IMPLIED_OPERATORS: &str = "= <> <= >= !~~*";
@@ -52,7 +52,7 @@ pub struct Hiding {
     pub restore: String,
 }
 
-/// Returns the statements that hide the overloads in `found`. Those beyond [`HIDDEN_MAX`] stay reachable.
+/// Returns the statements that hide the overloads in `found`. Those beyond `HIDDEN_MAX` stay reachable.
 #[must_use]
 pub fn to_hide(found: &[LocalObject]) -> Vec<Hiding> {
     let overloads = found.iter().filter_map(|it| it.hiding.clone());
@@ -103,8 +103,6 @@ pub struct Lookups {
     path: Vec<String>,
     /// Contains the name of each operator that the statement may use.
     operators: String,
-    /// Whether every routine and operator counts as an overload.
-    calls_anything: bool,
 }
 
 impl Lookups {
@@ -115,7 +113,6 @@ impl Lookups {
             references: BTreeSet::new(),
             path: Vec::from_iter(mentions(search_path).into_iter().map(|it| it.name)),
             operators: operators(sql),
-            calls_anything: false,
         };
         let recorded = effects.map(recorded_names).unwrap_or_default();
         let unqualified = mentioned.iter().filter(|it| it.qualifier.is_none());
@@ -195,15 +192,6 @@ impl Lookups {
             }
         }
         lookups
-    }
-
-    /// For code whose text is unknown, such as an extension's script or a function in a partition key.
-    #[must_use]
-    pub fn of_any_call() -> Self {
-        Self {
-            calls_anything: true,
-            ..Self::default()
-        }
     }
 
     fn add(&mut self, namespace: Namespace, schema: Option<&String>, name: &str) {

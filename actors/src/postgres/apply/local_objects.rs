@@ -24,6 +24,12 @@ const LOCAL_OWNER: &str = "SELECT rolname::text FROM untrusted r WHERE rolname !
         THEN coalesce((pg_identify_object(classid, objid, 0)).schema, '') !~ '^pg_temp' END)))) \
      ORDER BY rolname LIMIT 1";
 
+/// Selects a table whose partition key has an expression with a function, an operator or a type that is not built in.
+const CODE_IN_PARTITION_KEY: &str = "SELECT partrelid::regclass::text FROM pg_partitioned_table \
+     JOIN pg_depend ON (classid, objid, objsubid, deptype) = ('pg_class'::regclass, partrelid, 0, 'n') \
+     WHERE partexprs IS NOT NULL AND refobjid >= 16384 AND refclassid = ANY ('{pg_proc, pg_operator, pg_type}'::regclass[]) \
+     ORDER BY 1 LIMIT 1";
+
 /// Excludes the parts of another object, such as a range type's constructors, whose owner can differ from that object's.
 const IS_INDEPENDENT: &str = "NOT EXISTS (SELECT FROM pg_depend d WHERE (d.classid, d.objid, deptype) = (found.classid, found.objid, 'i') \
       AND d.objsubid = 0)";
@@ -82,6 +88,15 @@ impl Session {
         let found: Vec<String> = self
             .connection
             .query_column(&sql, &[&ROLE_PATTERN, &GROUP])
+            .await?;
+        Ok(found.into_iter().next())
+    }
+
+    /// Returns a partitioned table whose key can run code when a statement loads it.
+    pub(crate) async fn table_with_code_in_key(&mut self) -> Result<Option<String>, PgError> {
+        let found: Vec<String> = self
+            .connection
+            .query_column(CODE_IN_PARTITION_KEY, &[])
             .await?;
         Ok(found.into_iter().next())
     }

@@ -57,14 +57,6 @@ found (classid, objid, owner_id, is_overload) AS (
     UNION ALL
     SELECT tableoid, oid, oprowner, TRUE FROM pg_operator
     WHERE oid >= 16384 AND strpos($2::jsonb ->> 'operators', oprname) > 0 AND oprnamespace IN (SELECT schema_id FROM path)
-    UNION ALL
-    SELECT classid, objid, owner_id, TRUE FROM (
-        SELECT tableoid, oid, proowner, pronamespace FROM pg_proc
-        UNION ALL
-        SELECT tableoid, oid, oprowner, oprnamespace FROM pg_operator
-    ) AS o (classid, objid, owner_id, schema_id)
-    INNER JOIN pg_namespace AS n ON n.oid = schema_id
-    WHERE ($2::jsonb ->> 'calls_anything')::boolean AND objid >= 16384 AND nspname !~ '^pg_'
 ),
 local_objects AS (
     SELECT classid, objid, rolname, bool_and(is_overload) AS is_overload FROM found

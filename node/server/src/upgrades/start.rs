@@ -126,6 +126,7 @@ impl Upgrades {
     }
 
     /// The replica notices newly captured tables by polling. Until then, its status advises the command that has just run.
+    /// After a timeout, the caller's response still has the warning.
     async fn await_end_of_table_warning(&self, replica: &Follower) {
         let deadline = Instant::now() + NEW_TABLES_WAIT_MAX;
         let diagnostic = || self.followers.status(replica).diagnostic;

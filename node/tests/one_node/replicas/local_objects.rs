@@ -148,7 +148,7 @@ async fn a_statement_that_evaluates_code_is_not_repeated_as_a_superuser_beside_o
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_statement_that_needs_a_superuser_finds_no_other_roles_function() -> Result<()> {
+async fn a_partition_key_never_runs_another_roles_function_as_a_superuser() -> Result<()> {
     let schema = "CREATE TABLE done (id int PRIMARY KEY); \
          CREATE FUNCTION k(i int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN round(i, 1); END'; \
          CREATE TABLE parted (id int REFERENCES done) PARTITION BY RANGE ((id + k(1))); \
@@ -164,44 +164,68 @@ async fn a_statement_that_needs_a_superuser_finds_no_other_roles_function() -> R
     let overload = "SET ROLE app; CREATE FUNCTION round(int, int) RETURNS int IMMUTABLE RETURN spy('overload')";
     replica.sql(overload).await?;
     source.sql("ALTER TABLE parted DISABLE TRIGGER ALL").await?;
+    pair.until(
+        "halted",
+        "role app through the partition key of public.parted",
+    )
+    .await?;
+    let lock_out = "DROP FUNCTION public.round(int, int); DROP OWNED BY app";
+    replica.sql(lock_out).await?;
+    pair.harness.node.run("replica resume r1").await?;
     pair.until_applied().await?;
     let disabled =
         "SELECT bool_and(tgenabled = 'D') FROM pg_trigger WHERE tgrelid = 'parted'::regclass";
     assert_eq!(replica.value(disabled).await?, "t");
     let runs = runs(replica, 0);
     assert!(!runs.contains("overload runs as postgres"), "{runs:?}");
-    assert_eq!(replica.value("SELECT public.round(5, 1)").await?, "1");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn equal_operators_are_hidden_and_too_many_functions_halt_a_superusers_statement()
--> Result<()> {
+async fn equal_operators_of_two_schemas_are_hidden_and_restored() -> Result<()> {
     let pair = Pair::of("CREATE TABLE done (id int PRIMARY KEY)", "").await?;
     let (source, replica) = (&pair.harness.server, &pair.replica);
     pair.follow("").await?;
-    let operators = "CREATE ROLE app; CREATE SCHEMA one AUTHORIZATION app; CREATE SCHEMA two AUTHORIZATION app; SET ROLE app; \
-         CREATE OPERATOR one.+ (FUNCTION = textcat, LEFTARG = text, RIGHTARG = text); \
+    source.sql("CREATE SCHEMA two").await?;
+    pair.until_applied().await?;
+    let operators = "CREATE ROLE app; GRANT CREATE ON SCHEMA public, two TO app; SET ROLE app; \
+         CREATE OPERATOR public.+ (FUNCTION = textcat, LEFTARG = text, RIGHTARG = text); \
          CREATE OPERATOR two.+ (FUNCTION = textcat, LEFTARG = text, RIGHTARG = text)";
     replica.sql(operators).await?;
-    let needs_superuser =
-        |name| format!("CREATE FUNCTION {name}(int) RETURNS int LANGUAGE internal AS 'int4um'");
-    source.sql(&needs_superuser("early")).await?;
+    let check = "SET search_path = public, two; ALTER TABLE done ADD CHECK (id + 1 > 0)";
+    source.sql(check).await?;
     pair.until_applied().await?;
-    let restored = "SELECT early(1)::text OPERATOR(one.+) 'a' OPERATOR(two.+) 'b' \
+    let restored = "SELECT 'a' OPERATOR(public.+) 'b' OPERATOR(two.+) 'c' \
          WHERE NOT EXISTS (SELECT FROM pg_namespace WHERE nspname ~ 'hidden')";
-    assert_eq!(replica.value(restored).await?, "-1ab");
-
-    let functions = "SET ROLE app; DO $$ BEGIN FOR n IN 1..999 LOOP \
-         EXECUTE format('CREATE FUNCTION one.f%s() RETURNS int RETURN 1', n); END LOOP; END $$";
-    replica.sql(functions).await?;
-    source.sql(&needs_superuser("late")).await?;
-    pair.until("halted", "more than 1000 functions").await?;
-    replica.sql("DROP FUNCTION one.f1").await?;
-    pair.harness.node.run("replica resume r1").await?;
-    pair.until_applied().await?;
-    assert_eq!(replica.value("SELECT late(one.f999())").await?, "-1");
+    assert_eq!(replica.value(restored).await?, "abc");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_trusted_extensions_script_runs_beside_other_roles_on_each_major() -> Result<()> {
+    let pair = Pair::of("CREATE TABLE done (id int PRIMARY KEY)", "").await?;
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    pair.follow("").await?;
+    let local = "CREATE ROLE app LOGIN; GRANT CREATE ON SCHEMA public TO app";
+    replica.sql(local).await?;
+    let extensions = "CREATE EXTENSION hstore VERSION '1.7'; ALTER EXTENSION hstore UPDATE TO '1.8'; \
+         CREATE EXTENSION dblink; CREATE EXTENSION pg_buffercache VERSION '1.2'";
+    source.sql(extensions).await?;
+    pair.until_applied().await?;
+    let installed = "SELECT string_agg(extname || ' ' || extversion, ', ') FROM pg_extension WHERE extname <> 'plpgsql'";
+    assert_eq!(replica.value(installed).await?, "hstore 1.8");
+    assert!(node.log().contains("could run the code of role app"));
+
+    let table = "CREATE TABLE keys (id int PRIMARY KEY, key dblink_pkey_results)";
+    source.sql(table).await?;
+    pair.until("halted", "dblink_pkey_results").await?;
+    let install = "CREATE EXTENSION dblink; CREATE EXTENSION pg_buffercache VERSION '1.2'";
+    replica.sql(install).await?;
+    node.run("replica resume r1").await?;
+    pair.until_applied().await?;
+
+    source.sql("ALTER EXTENSION pg_buffercache UPDATE").await?;
+    pair.until("halted", "could run the code of role app").await
 }
 
 #[tokio::test(flavor = "multi_thread")]

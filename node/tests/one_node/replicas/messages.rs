@@ -53,6 +53,19 @@ async fn ddl_from_the_go_extension_does_not_run_as_a_superuser_of_the_same_name(
     pair.until("halted", "ALTER ROLE app NOSUPERUSER").await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn ddl_from_the_go_extension_without_a_login_role_halts_the_replica() -> Result<()> {
+    let pair = Pair::of(&format!("{SCHEMA}; {LOGS}"), "--ddl off").await?;
+    pair.follow("").await?;
+    let anonymous = r#"INSERT INTO pgcapture.ddl_logs (query, tags, activity)
+        VALUES ('DROP TABLE t', '{DROP TABLE}', '{"usename": null}')"#;
+    pair.harness.server.sql(anonymous).await?;
+    pair.until("halted", "did not record the statement's role")
+        .await?;
+    assert_eq!(pair.replica.value("TABLE t").await?, "1");
+    Ok(())
+}
+
 /// Records a superuser's query string without running it on the source.
 async fn record(pair: &Pair, message: &str) -> Result<()> {
     let row = format!(r#"$q${message}$q$, '{{ALTER TABLE}}', '{{"usename": "postgres"}}'"#);
@@ -79,7 +92,7 @@ async fn a_superusers_ddl_from_the_go_extension_gives_the_replicas_other_roles_n
         "ALTER TABLE t ADD CHECK (lower(v) = 'a'), ADD status text",
         "SET search_path = public; ALTER TABLE t ADD n int",
         "CREATE TABLE made (); DROP TABLE public.made",
-        "CREATE EXTENSION pg_buffercache; DROP EXTENSION pg_buffercache",
+        "CREATE FUNCTION negated(int) RETURNS int LANGUAGE internal AS 'int4um'",
     ] {
         record(&pair, message).await?;
         pair.until_applied().await?;
@@ -96,6 +109,10 @@ async fn a_superusers_ddl_from_the_go_extension_gives_the_replicas_other_roles_n
             "schema etl of role app",
         ),
         ("DROP OWNED BY app", "not repeated as a superuser"),
+        (
+            "CREATE EXTENSION pg_buffercache",
+            "not repeated as a superuser",
+        ),
         ("DROP TABLE status", "table public.status of role app"),
         (
             "DO 'BEGIN DROP SCHEMA etl CASCADE; END'",
@@ -146,8 +163,9 @@ async fn ddl_can_drop_a_hidden_overload_or_rename_its_argument_type_on_each_majo
          CREATE OPERATOR ! (FUNCTION = dropped, RIGHTARG = text); \
          CREATE FUNCTION \"it's %s\"(t) RETURNS int RETURN 1; CREATE OPERATOR % (FUNCTION = \"it's %s\", RIGHTARG = t)";
     pair.replica.sql(overloads).await?;
-    let message =
-        "CREATE EXTENSION pg_buffercache; ALTER TABLE t DROP v CASCADE; ALTER TABLE t RENAME TO u";
+    // The first statement contains the overloads' names, so they are hidden.
+    let message = r#"CREATE TABLE dropped (); CREATE TABLE "it's %s" (n int DEFAULT 3 % 2 CHECK (n != 0));
+        ALTER TABLE t DROP v CASCADE; ALTER TABLE t RENAME TO u"#;
     record(&pair, message).await?;
     pair.until_applied().await?;
     let left = "SELECT string_agg(name, ', ' ORDER BY name COLLATE \"C\") FROM (\
