@@ -236,7 +236,10 @@ impl PulsarSetup {
             return Ok(None);
         };
         let start = async || {
-            let started = self.start_from(install_dir).await;
+            // No test kills these processes, so a short session could only expire because the machine is busy.
+            let setup = self.bookie_session(Pulsar::START_TIMEOUT);
+            let setup = setup.broker_session(Pulsar::START_TIMEOUT);
+            let started = setup.start_from(install_dir).await;
             started.map_err(|error| format!("{error:#}"))
         };
         let shared = cell.get_or_init(start).await.as_ref();
