@@ -18,7 +18,7 @@ use pgcapture_engine::{
 };
 
 use super::{
-    local_objects::{local_object_conflict, not_as_superuser},
+    local_objects::{RUN_AS_SUPERUSER, local_object_conflict, not_as_superuser},
     row_by_row::redacted,
     statement::Attempt,
     writer::{Abort, Writer},
@@ -163,7 +163,8 @@ impl Writer<'_> {
             result => return Ok(result.map_err(|error| rejection(tag, &error, ""))),
         };
         if let Some(risk) = self.elevation_risk(message_may_evaluate(sql)).await? {
-            return Ok(Err(rejection(tag, &denial, &not_as_superuser(&risk))));
+            let reason = not_as_superuser(&risk) + RUN_AS_SUPERUSER;
+            return Ok(Err(rejection(tag, &denial, &reason)));
         }
         self.elevate(&mut attempt);
         let local = self

@@ -23,10 +23,12 @@ pub(super) fn local_object_conflict(tag: &str, object: &str) -> ConflictKind {
 
 /// Continues the error of a statement with the result of [`Writer::elevation_risk`].
 pub(super) fn not_as_superuser(risk: &str) -> String {
-    format!(
-        "; it is not repeated as a superuser, because {risk}; see \"Roles that replay DDL\" in docs/replicas.md"
-    )
+    format!("; it is not repeated as a superuser, because {risk}")
 }
+
+/// Continues [`not_as_superuser`] in a conflict.
+pub(super) const RUN_AS_SUPERUSER: &str = "; run the statement on the replica yourself and then skip it, or see \"Roles that \
+     replay DDL\" in docs/replicas.md; pgcapture.ddl_logs on the source has its text";
 
 impl Writer<'_> {
     /// Returns the local objects that the statement could use.
@@ -74,11 +76,12 @@ impl Writer<'_> {
         let Some(role) = self.session.local_owner().await? else {
             return Ok(None);
         };
-        let risk = format!("it could run the code of role {role}");
         if may_evaluate {
-            return Ok(Some(risk));
+            return Ok(Some(format!("it could run the code of role {role}")));
         }
         let table = self.session.table_with_code_in_key().await?;
-        Ok(table.map(|it| format!("{risk} through the partition key of {it}")))
+        Ok(table.map(|it| {
+            format!("the partition key of {it} runs code, which could use an object of role {role}")
+        }))
     }
 }

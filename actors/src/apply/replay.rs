@@ -35,7 +35,7 @@ use pgcapture_engine::{
 use tracing::{debug, info, warn};
 
 use super::{
-    local_objects::{local_object_conflict, not_as_superuser},
+    local_objects::{RUN_AS_SUPERUSER, local_object_conflict, not_as_superuser},
     own_objects::private_schema_conflict,
     renames::Undone,
     row_by_row::redacted,
@@ -129,9 +129,20 @@ impl Writer<'_> {
                 has_newer_extension = self.session.has_newer_extension(&name, &version).await?;
             }
         }
+        let new_extension = statement.new_extension();
+        let has_new_extension = match new_extension.filter(|_| !self.options.has_owners) {
+            Some(it) => {
+                self.session
+                    .has_superusers_extension(&it.name, &it.schema)
+                    .await?
+            }
+            None => false,
+        };
         let circumstances = FallbackContext {
             updates_trusted_extension,
             has_newer_extension,
+            new_extension: new_extension.map(|it| it.name.as_str()),
+            has_new_extension,
             is_by_superuser: statement.effects.is_some_and(|it| it.superuser)
                 // Earlier releases do not record this flag. An extension script is not code of the
                 // statement's author.
@@ -388,7 +399,12 @@ impl Writer<'_> {
                 let role = stand_in
                     .map(|it| format!(" as the stand-in role {it}"))
                     .unwrap_or_default();
-                break format!("{tag}{role}: {reason}");
+                let remedy = if advice.is_empty() {
+                    ""
+                } else {
+                    RUN_AS_SUPERUSER
+                };
+                break format!("{tag}{role}: {reason}{remedy}");
             };
             self.log_fallback(statement, &reason, fallback);
             if fallback == Fallback::Skip {

@@ -27,7 +27,13 @@ pub(super) struct Statement<'a> {
     pub(super) drops: Option<&'a str>,
 }
 
-impl Statement<'_> {
+impl<'a> Statement<'a> {
+    /// Returns the extension that a `CREATE EXTENSION` names.
+    pub(super) fn new_extension(&self) -> Option<&'a Object> {
+        let effects = self.effects.filter(|_| self.tag == "CREATE EXTENSION")?;
+        effects.objects.iter().find(|it| it.kind == "extension")
+    }
+
     pub(super) fn database(&self) -> &str {
         self.effects.map_or("", |it| &it.database)
     }

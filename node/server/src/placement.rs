@@ -64,14 +64,19 @@ async fn run(consensus: &dyn Consensus, table: &LivenessTable, events: &Events) 
 /// Proposes assignments as they become due, while this node is the leader.
 async fn lead(consensus: &dyn Consensus, table: &LivenessTable, events: &Events) {
     let mut last_seen = BTreeMap::new();
+    let leader = consensus.leadership().borrow().leader.clone();
     let (mut state, mut changes) = (consensus.state(), table.changes());
     loop {
         let current = Arc::clone(&state.borrow_and_update());
         changes.borrow_and_update();
         let decided = table.read(|liveness, now| {
-            record_liveness_changes(&mut last_seen, &current, events, |node| {
-                liveness.node_liveness(node, now)
-            });
+            record_liveness_changes(
+                &mut last_seen,
+                &current,
+                leader.as_deref(),
+                events,
+                |node| liveness.node_liveness(node, now),
+            );
             let next = liveness.next_deadline(&current, now);
             (placement::due(&current, liveness, now), next)
         });
@@ -98,14 +103,17 @@ async fn lead(consensus: &dyn Consensus, table: &LivenessTable, events: &Events)
 fn record_liveness_changes(
     last_seen: &mut BTreeMap<String, NodeLiveness>,
     state: &State,
+    leader: Option<&str>,
     events: &Events,
     liveness_of: impl Fn(&str) -> NodeLiveness,
 ) {
     last_seen.retain(|node, _| state.nodes.contains_key(node));
+    // A leader that has missed its own heartbeats was stalled, and has missed those of healthy nodes too.
+    let was_stalled = leader.is_some_and(|it| liveness_of(it) == NodeLiveness::Silent);
     for node in state.nodes.keys() {
         let now = liveness_of(node);
-        if now == NodeLiveness::Silent && !last_seen.contains_key(node) {
-            // The node has just joined and has not sent a heartbeat yet.
+        // A node that has just joined has not sent a heartbeat yet.
+        if now == NodeLiveness::Silent && (was_stalled || !last_seen.contains_key(node)) {
             continue;
         }
         let before = last_seen.insert(node.clone(), now);
@@ -156,26 +164,45 @@ async fn propose(consensus: &dyn Consensus, commands: Vec<Command>) -> bool {
 mod tests {
     use pgcapture_engine::{cluster::Node, lsn::PgTime};
 
-    use super::*;
+    use super::{
+        NodeLiveness::{Alive, Gone, Silent},
+        *,
+    };
+
+    /// Returns the number of events after each evaluation by the leader `n1`, given the liveness of `n1` and `n2`.
+    fn event_counts<const N: usize>(evaluations: [[NodeLiveness; 2]; N]) -> [usize; N] {
+        let mut state = State::default();
+        for id in [1, 2] {
+            let node = Node {
+                name: format!("n{id}"),
+                id,
+                address: format!("host{id}:1"),
+                joined_at: PgTime(0),
+            };
+            state.apply(Command::AddNode(node)).unwrap();
+        }
+        let (mut last_seen, events) = (BTreeMap::new(), Events::default());
+        evaluations.map(|[n1, n2]| {
+            let liveness = |node: &str| if node == "n1" { n1 } else { n2 };
+            record_liveness_changes(&mut last_seen, &state, Some("n1"), &events, liveness);
+            events.list().len()
+        })
+    }
 
     #[test]
     fn a_node_that_has_not_reported_yet_causes_no_liveness_event() {
-        let mut state = State::default();
-        let node = Node {
-            name: "n1".to_owned(),
-            id: 1,
-            address: String::new(),
-            joined_at: PgTime(0),
-        };
-        state.apply(Command::AddNode(node)).unwrap();
-        let (mut last_seen, events) = (BTreeMap::new(), Events::default());
-        let mut reported = |liveness| {
-            record_liveness_changes(&mut last_seen, &state, &events, |_| liveness);
-            events.list().len()
-        };
-        assert_eq!(reported(NodeLiveness::Silent), 0);
-        assert_eq!(reported(NodeLiveness::Alive), 0);
-        assert_eq!(reported(NodeLiveness::Silent), 1);
-        assert_eq!(reported(NodeLiveness::Alive), 2);
+        let evaluations = [Silent, Alive, Silent, Alive].map(|n2| [Alive, n2]);
+        assert_eq!(event_counts(evaluations), [0, 0, 1, 2]);
+    }
+
+    #[test]
+    fn a_stalled_leader_reports_only_nodes_that_are_proven_to_be_down() {
+        let evaluations = [
+            [Alive, Alive],
+            [Silent, Silent],
+            [Alive, Alive],
+            [Silent, Gone],
+        ];
+        assert_eq!(event_counts(evaluations), [0, 0, 0, 1]);
     }
 }

@@ -15,6 +15,21 @@ const INVALID_PARAMETER_VALUE: &str = "22023";
 const FOREIGN_KEY_VIOLATION: &str = "23503";
 const INVALID_FUNCTION_DEFINITION: &str = "42P13";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
+const DUPLICATE_OBJECT: &str = "42710";
+
+/// PostgreSQL's own extensions that only inspect or maintain a server, so that no table needs them.
+const ADMINISTRATIVE_EXTENSIONS: [&str; 10] = [
+    "amcheck",
+    "pageinspect",
+    "pg_buffercache",
+    "pg_freespacemap",
+    "pg_prewarm",
+    "pg_stat_statements",
+    "pg_visibility",
+    "pg_walinspect",
+    "pgrowlocks",
+    "pgstattuple",
+];
 
 /// An alternative way to reach the outcome that a statement had on the source. Each is tried once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +85,10 @@ pub struct FallbackContext<'a> {
     pub updates_trusted_extension: bool,
     /// Whether the statement updates an extension to an older version than the replica has.
     pub has_newer_extension: bool,
+    /// The extension that the statement creates.
+    pub new_extension: Option<&'a str>,
+    /// Whether a superuser has already installed that extension on the replica, in the same schema.
+    pub has_new_extension: bool,
     /// Whether the source recorded the names of the dropped objects.
     pub names_drops: bool,
     /// Whether the statement gives a routine a `SET role` clause and evaluates no code. See
@@ -139,8 +158,6 @@ impl FallbackContext<'_> {
             && CAUSED_BY_ROWS.iter().any(|it| sqlstate.starts_with(it));
         let is_denied = self.is_denied(sqlstate);
         let may_elevate = self.may_elevate(sqlstate);
-        // The initial copy omits such an extension too, unless a table uses it.
-        let omits_extension = is_denied && self.risks_local_code && self.tag == "CREATE EXTENSION";
         let lacks_object = is_denied || is_undefined(sqlstate);
         let is_drop = self.names_drops && self.tag.starts_with("DROP ");
         let fallbacks = [
@@ -169,7 +186,7 @@ impl FallbackContext<'_> {
             (
                 Fallback::Skip,
                 self.may_always_omit()
-                    || omits_extension
+                    || self.may_omit_extension(sqlstate)
                     || self.is_unneeded && is_undefined(sqlstate),
             ),
         ];
@@ -177,6 +194,15 @@ impl FallbackContext<'_> {
         possible
             .find(|(fallback, _)| !tried.contains(fallback))
             .map(|(fallback, _)| fallback)
+    }
+
+    /// Returns whether a `CREATE EXTENSION` that has failed leaves the replica with all that its tables need.
+    fn may_omit_extension(&self, sqlstate: &str) -> bool {
+        let is_administrative = self
+            .new_extension
+            .is_some_and(|it| ADMINISTRATIVE_EXTENSIONS.contains(&it));
+        self.has_new_extension && sqlstate == DUPLICATE_OBJECT
+            || is_administrative && self.risks_local_code && self.is_denied(sqlstate)
     }
 
     /// Returns whether the replica's role may repeat a statement that has failed for the author's stand-in.
@@ -290,12 +316,27 @@ mod tests {
             risks_local_code: true,
             ..create
         };
-        assert_eq!(all(create, "42501"), [AskSourceForRights, Skip]);
-        let update = FallbackContext {
-            tag: "ALTER EXTENSION",
-            ..create
+        assert_eq!(all(create, "42501"), [AskSourceForRights]);
+    }
+
+    #[test]
+    fn an_extension_is_omitted_if_it_is_installed_or_no_table_can_need_it() {
+        let create = |name, has_new_extension| FallbackContext {
+            tag: "CREATE EXTENSION",
+            has_stand_in: true,
+            is_by_superuser: true,
+            risks_local_code: true,
+            new_extension: Some(name),
+            has_new_extension,
+            ..FallbackContext::default()
         };
-        assert_eq!(all(update, "42501"), [AskSourceForRights]);
+        assert_eq!(
+            all(create("pg_stat_statements", false), "42501"),
+            [AskSourceForRights, Skip]
+        );
+        assert_eq!(all(create("postgis", false), "42501"), [AskSourceForRights]);
+        assert_eq!(all(create("postgis", false), "42710"), []);
+        assert_eq!(all(create("postgis", true), "42710"), [Skip]);
     }
 
     #[test]

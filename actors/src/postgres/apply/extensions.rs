@@ -10,6 +10,17 @@ impl Session {
         self.connection.query_value(sql, &[&name]).await
     }
 
+    /// Returns whether a superuser owns the extension `name`, and it is in `schema`.
+    pub(crate) async fn has_superusers_extension(
+        &mut self,
+        name: &str,
+        schema: &str,
+    ) -> Result<bool, PgError> {
+        let sql = "SELECT EXISTS (SELECT FROM pg_extension JOIN pg_namespace n ON n.oid = extnamespace \
+             JOIN pg_roles r ON r.oid = extowner WHERE extname = $1::name AND nspname = $2::name AND rolsuper)";
+        self.connection.query_value(sql, &[&name, &schema]).await
+    }
+
     /// Returns one of `schemas` that has an extension.
     pub(crate) async fn schema_with_extension(
         &mut self,

@@ -214,18 +214,27 @@ impl Cluster for ClusterService {
         &self,
         request: Request<GetClusterRequest>,
     ) -> Result<Response<ClusterStatus>, Status> {
-        let Some(leader) = self.leader(&request) else {
-            return Ok(Response::new(self.status()));
-        };
-        let request = part(GetClusterRequest {});
-        let forwarded = self
-            .forward
-            .send(&leader, "Cluster/GetCluster", &request)
-            .await;
-        forwarded.or_else(|status| {
-            tracing::debug!(leader = leader.name, %status, "the leader is not responding");
-            Ok(Response::new(self.status()))
-        })
+        // Another leader may be elected while the first one does not respond. Its failure must not be blamed on the new one.
+        let mut asked = None;
+        for _ in 0..2 {
+            let leader = self.leader(&request);
+            let Some(leader) = leader.filter(|it| asked.as_ref() != Some(it)) else {
+                break;
+            };
+            let forwarded = part(GetClusterRequest {});
+            match self
+                .forward
+                .send(&leader, "Cluster/GetCluster", &forwarded)
+                .await
+            {
+                Ok(response) => return Ok(response),
+                Err(status) => {
+                    tracing::debug!(leader = leader.name, %status, "the leader is not responding");
+                }
+            }
+            asked = Some(leader);
+        }
+        Ok(Response::new(self.status()))
     }
 
     async fn remove_node(

@@ -164,11 +164,8 @@ async fn a_partition_key_never_runs_another_roles_function_as_a_superuser() -> R
     let overload = "SET ROLE app; CREATE FUNCTION round(int, int) RETURNS int IMMUTABLE RETURN spy('overload')";
     replica.sql(overload).await?;
     source.sql("ALTER TABLE parted DISABLE TRIGGER ALL").await?;
-    pair.until(
-        "halted",
-        "role app through the partition key of public.parted",
-    )
-    .await?;
+    pair.until("halted", "the partition key of public.parted runs code")
+        .await?;
     let lock_out = "DROP FUNCTION public.round(int, int); DROP OWNED BY app";
     replica.sql(lock_out).await?;
     pair.harness.node.run("replica resume r1").await?;
@@ -209,20 +206,21 @@ async fn only_a_trusted_extensions_script_runs_beside_other_roles_on_each_major(
     let local = "CREATE ROLE app LOGIN; GRANT CREATE ON SCHEMA public TO app";
     replica.sql(local).await?;
     let extensions = "CREATE EXTENSION hstore VERSION '1.7'; ALTER EXTENSION hstore UPDATE TO '1.8'; \
-         CREATE EXTENSION dblink; CREATE EXTENSION pg_buffercache VERSION '1.2'";
+         CREATE EXTENSION pg_stat_statements";
     source.sql(extensions).await?;
     pair.until_applied().await?;
     let installed = "SELECT string_agg(extname || ' ' || extversion, ', ') FROM pg_extension WHERE extname <> 'plpgsql'";
     assert_eq!(replica.value(installed).await?, "hstore 1.8");
-    assert!(node.log().contains("could run the code of role app"));
 
-    let table = "CREATE TABLE keys (id int PRIMARY KEY, key dblink_pkey_results)";
-    source.sql(table).await?;
-    pair.until("halted", "dblink_pkey_results").await?;
     let install = "CREATE EXTENSION dblink; CREATE EXTENSION pg_buffercache VERSION '1.2'";
+    let table = "CREATE TABLE keys (id int PRIMARY KEY, key dblink_pkey_results)";
+    source.sql(&format!("{install}; {table}")).await?;
+    pair.until("halted", "could run the code of role app")
+        .await?;
     replica.sql(install).await?;
     node.run("replica resume r1").await?;
     pair.until_applied().await?;
+    assert_eq!(replica.value("SELECT count(*) FROM keys").await?, "0");
 
     source.sql("ALTER EXTENSION pg_buffercache UPDATE").await?;
     pair.until("halted", "could run the code of role app").await
