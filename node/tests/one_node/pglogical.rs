@@ -11,6 +11,9 @@ const ADD: &str = "source add other --url $URL --plugin pglogical_output";
 pub(crate) const NODE: &str =
     "CREATE EXTENSION pglogical; SELECT pglogical.create_node('provider', 'dbname=postgres')";
 
+const RESTRICTS_PLUGINS: &str =
+    "SELECT current_setting('output_plugin_libraries', true) IS NOT NULL";
+
 /// Makes a server preload pglogical. Returns `false` if it is not installed.
 pub(crate) async fn preload(server: &mut Server) -> Result<bool> {
     let installed = "SELECT count(*) FROM pg_available_extensions WHERE name = 'pglogical'";
@@ -21,6 +24,10 @@ pub(crate) async fn preload(server: &mut Server) -> Result<bool> {
     server
         .sql("ALTER SYSTEM SET shared_preload_libraries = pglogical")
         .await?;
+    if server.value(RESTRICTS_PLUGINS).await? == "t" {
+        let allow = "ALTER SYSTEM SET output_plugin_libraries = pgoutput, pglogical_output";
+        server.sql(allow).await?;
+    }
     server.restart(Stop::Fast).await?;
     Ok(true)
 }
@@ -223,4 +230,25 @@ async fn renames_are_followed_and_a_late_partition_is_reported() -> Result<()> {
                   source set other --tables public.renamed,public.t # earlier rows of public.t";
     node.run(rejoin).await?;
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_does_not_allow_the_plugin_names_the_setting() -> Result<()> {
+    let Some(harness) = start_harness().await? else {
+        return Ok(());
+    };
+    let server = &harness.server;
+    if server.value(RESTRICTS_PLUGINS).await? != "t" {
+        return skip("this minor version allows every output plugin");
+    }
+    server.sql(&format!("{T}; {NODE}")).await?;
+    server
+        .sql("ALTER SYSTEM RESET output_plugin_libraries")
+        .await?;
+    server.sql("SELECT pg_reload_conf()").await?;
+    server
+        .until("SHOW output_plugin_libraries", "pgoutput, test_decoding")
+        .await?;
+    let add = format!("{ADD} # 3: PGC-S95 … output_plugin_libraries");
+    harness.node.run(&add).await.map(drop)
 }

@@ -131,7 +131,11 @@ pub async fn try_plugin(
         // The agent reports any remaining problem.
         Err(error) if error.has_sqlstate("55P03") => Ok(()),
         Err(PgError::Server(error)) => {
-            let what = format!("pglogical_output failed to start: {}", error.message);
+            let mut what = format!("pglogical_output failed to start: {}", error.message);
+            // The hint is translated, but keeps the setting's name.
+            if error.hint.contains("output_plugin_libraries") {
+                what += "; add it to the server's setting output_plugin_libraries, and reload the configuration";
+            }
             Err(PgError::check(&source::PGLOGICAL_UNUSABLE, what))
         }
         tried => tried,

@@ -333,7 +333,9 @@ facts (kind, identity, part, aspect, definition, probe, boundary) AS MATERIALIZE
     UNION ALL SELECT kind, identity, part, 'options', nullif(concat_ws(' ',
             CASE WHEN relkind IN ('r', 'p', 'm') THEN concat_ws(' ', nullif(attstorage, t.typstorage),
                 'COMPRESSION ' || nullif(attcompression::text, '')) END, nullif(attstattarget, -1),
-            (SELECT string_agg(option, ', ' ORDER BY option COLLATE "C") FROM unnest(attoptions || attfdwoptions) option)), ''),
+            (SELECT string_agg(option, ', ' ORDER BY option COLLATE "C") FROM unnest(attoptions || attfdwoptions) option
+                -- Minor versions from 15.20 on keep a version of each column here, which differs between servers.
+                WHERE option !~ '^pg_attver=')), ''),
         NULL, NULL FROM columns JOIN pg_type t ON t.oid = atttypid
     UNION ALL SELECT kind, identity, part, 'NOT NULL validation', 'not valid', NULL, NULL FROM columns
         JOIN pg_constraint ON conrelid = attrelid AND contype = 'n' AND conkey[1] = attnum AND NOT convalidated
