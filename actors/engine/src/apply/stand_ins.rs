@@ -49,6 +49,13 @@ pub fn stand_in(role: &str) -> String {
     format!("pgcapture_for_{hash:.32}")
 }
 
+/// Returns whether `role` is [`GROUP`] or matches [`ROLE_PATTERN`].
+pub(super) fn is_own_role(role: &str) -> bool {
+    [GROUP, REPLAY_ROLE].contains(&role)
+        || role.starts_with("pgcapture_as_")
+        || role.starts_with("pgcapture_for_")
+}
+
 /// Replaces the new owners in `author`'s statements with their stand-ins.
 #[must_use]
 pub fn with_stand_ins(sql: &str, author: &str) -> String {

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use super::stand_ins;
 use crate::{
     codes::{ErrorCode, source::TABLES_MISSING, upgrade as codes},
     excerpt::short_list,
@@ -76,8 +77,12 @@ pub enum Topic {
     Passwords,
     /// Roles that can log in, if their passwords are not readable.
     HiddenPasswords,
-    /// Server settings that affect query results.
+    /// Server settings that affect query results or cancel statements.
     ServerSettings,
+    /// The other defaults for sessions, such as `work_mem`, that the server's configuration sets.
+    ConfiguredTuning,
+    /// The other defaults for sessions that have PostgreSQL's built-in value.
+    DefaultTuning,
     /// User mappings whose options the role may not read.
     HiddenMappings,
     /// Subscriptions, and publications other than the source's.
@@ -151,6 +156,28 @@ impl Inventory {
             Some(format!("{name} from {value} to {then}"))
         });
         changing.collect()
+    }
+
+    /// Omits a setting that neither server configures, because its new built-in value is part of the new major version.
+    fn changing_tuning(&self, other: &Self) -> Vec<String> {
+        let (configured, default) = (Topic::ConfiguredTuning, Topic::DefaultTuning);
+        let pairs = [
+            (configured, configured),
+            (configured, default),
+            (default, configured),
+        ];
+        let mut names = pairs
+            .map(|(ours, theirs)| self.changing(ours, other, theirs))
+            .concat();
+        names.sort();
+        names
+    }
+
+    /// Omits the stand-ins of other logical replicas on this server, and their memberships.
+    fn roles_not_in(&self, other: &Self) -> Vec<String> {
+        let mut names = self.names_not_in(other, Topic::Roles);
+        names.retain(|name| !name.split([' ', '"']).any(stand_ins::is_own_role));
+        names
     }
 
     fn differing_passwords(&self, other: &Self) -> Vec<String> {
@@ -357,11 +384,12 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         (differs, "missing or different on the other server (--copy-roles adds only what is missing; if a role was renamed, \
                    rename it there too, instead of copying it)", lacking(Topic::Roles, Topic::Roles)),
         (differs, "only in the other database", other.names_not_in(source, Topic::Settings)),
-        (differs, "only on the other server", other.names_not_in(source, Topic::Roles)),
+        (differs, "only on the other server", other.roles_not_in(source)),
         (differs, "roles whose stored passwords differ", source.differing_passwords(other)),
         (differs, "roles whose passwords only a superuser can copy or compare; unless you have set them, they have no \
                    password on the other server", source.names(Topic::HiddenPasswords)),
         (differs, "server settings that will change", changing(Topic::ServerSettings, Topic::ServerSettings)),
+        (differs, "other defaults for sessions that will change", source.changing_tuning(other)),
         (differs, "the stream will include stored generated columns, because PostgreSQL 18 requires them for \
                    updates", affected_by(18, Topic::GeneratedIdentities)),
         (differs, "roles with CREATEROLE, which from PostgreSQL 16 on need the ADMIN OPTION of each role that they \

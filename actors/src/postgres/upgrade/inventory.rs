@@ -68,8 +68,8 @@ const LOCALE: &str = "SELECT v.* FROM pg_database d, to_jsonb(d) j, LATERAL (VAL
 
 const ENCODING: &str = "SELECT getdatabaseencoding() AS name";
 
-/// Server settings that affect query results.
-const COMPARED_SETTINGS: [&str; 14] = [
+/// Server settings that affect query results or cancel statements. pgcapture's sessions override most of them.
+const COMPARED_SETTINGS: [&str; 23] = [
     "timezone",
     "datestyle",
     "intervalstyle",
@@ -84,14 +84,24 @@ const COMPARED_SETTINGS: [&str; 14] = [
     "standard_conforming_strings",
     "array_nulls",
     "xmloption",
+    "extra_float_digits",
+    "gin_fuzzy_search_limit",
+    "row_security",
+    "transform_null_equals",
+    "statement_timeout",
+    "lock_timeout",
+    "transaction_timeout",
+    "idle_in_transaction_session_timeout",
+    "idle_session_timeout",
 ];
 
-/// Omits the settings that the database or our role overrides, because `pg_settings` then hides the server's
-/// value.
-const SERVER_SETTINGS: &str = "SELECT name, replace(reset_val, 'Etc/UTC', 'UTC') AS value FROM pg_settings \
-     WHERE lower(name) = ANY ($1) \
+/// Selects the settings in `$1`, and the other defaults for sessions. Those of extensions may be secrets. Omits the settings
+/// that the database or our role overrides, because `pg_settings` then hides the server's value.
+const SERVER_SETTINGS: &str = "SELECT name, replace(current_setting(name), 'Etc/UTC', 'UTC') AS value, \
+      lower(name) = ANY ($1) AS is_listed, source <> 'default' AS is_configured FROM pg_settings \
+     WHERE (lower(name) = ANY ($1) OR context = 'user' AND name !~ '[.]') \
      AND source IN ('default', 'configuration file', 'command line', 'environment variable') \
-     UNION SELECT 'default tablespace', spcname FROM pg_database JOIN pg_tablespace t ON t.oid = dattablespace \
+     UNION SELECT 'default tablespace', spcname, true, true FROM pg_database JOIN pg_tablespace t ON t.oid = dattablespace \
      WHERE datname = current_database()";
 
 /// Selects the database's own `default_transaction_read_only`, if the server's configuration turns that
@@ -291,7 +301,12 @@ impl Database {
             .await?
         {
             let (name, value): (String, String) = (row.get("name")?, row.get("value")?);
-            inventory.add(Topic::ServerSettings, &name, &value);
+            let topic = match (row.get("is_listed")?, row.get("is_configured")?) {
+                (true, _) => Topic::ServerSettings,
+                (false, true) => Topic::ConfiguredTuning,
+                (false, false) => Topic::DefaultTuning,
+            };
+            inventory.add(topic, &name, &value);
         }
         Ok(())
     }

@@ -11,8 +11,17 @@ use crate::T;
 #[tokio::test(flavor = "multi_thread")]
 async fn the_plan_names_differing_defaults_extra_access_and_roles_that_ignore_the_fence()
 -> Result<()> {
-    let old = Server::setup().setting("datestyle", "dmy");
-    let (harness, new) = servers(old, Server::setup().newer()).await?;
+    let settings = [
+        ("datestyle", "dmy"),
+        ("lock_timeout", "10min"),
+        ("default_statistics_target", "200"),
+    ];
+    let new = Server::setup().newer().setting("random_page_cost", "1.1");
+    let (harness, new) = servers(Server::setup().settings(&settings), new).await?;
+    new.sql(
+        "CREATE ROLE pgcapture_stand_ins; CREATE ROLE pgcapture_as_app IN ROLE pgcapture_stand_ins",
+    )
+    .await?;
     let extension = "CREATE ROLE app LOGIN; CREATE EXTENSION citext; CREATE TABLE member (id int PRIMARY KEY); \
                      ALTER EXTENSION citext ADD TABLE member";
     harness.captures(extension, "").await?;
@@ -28,12 +37,15 @@ async fn the_plan_names_differing_defaults_extra_access_and_roles_that_ignore_th
     for finding in [
         "ALTER ROLE app RESET default_transaction_read_only",
         "DateStyle from ISO, DMY to ISO, MDY",
+        "lock_timeout from 10min to 0",
+        "will change: default_statistics_target from 200 to 100, random_page_cost from 4 to 1.1\n",
         "only in the other database: setting work_mem",
         "only on the other server: membership of app in pg_monitor",
         "must repeat in the other database: index public.mine",
     ] {
         assert!(report.contains(finding), "{finding}: {report}");
     }
+    assert!(!report.contains("pgcapture_as_app"), "{report}");
     Ok(())
 }
 
