@@ -17,7 +17,8 @@ install_test_tools() {
     if has_apt && [[ $(locale -a) != *de_DE.utf8* ]]; then packages+=(locales-all); fi
     if ((${#packages[@]} > 0)); then apt_install "${packages[@]}"; fi
     use_python
-    install_pglogical
+    install_extension pglogical pglogical_output
+    install_extension repack pg_repack
     has_go || use_fetched_go
     if install_pulsar; then
         use_pulsar_class_archive
@@ -42,13 +43,14 @@ use_other_majors() {
     fi
 }
 
-# Works only for Debian's PostgreSQL. With any other installation, the pglogical tests are skipped.
-install_pglogical() {
+# install_extension PACKAGE LIBRARY: works only for Debian's PostgreSQL. With any other installation, the tests of the
+# extension are skipped.
+install_extension() {
     local bin major
     bin=$(dirname "$(readlink -f "$(postgres_bin)/postgres")")
-    [[ $bin == /usr/lib/postgresql/*/bin && ! -e $bin/../lib/pglogical_output.so ]] || return 0
+    [[ $bin == /usr/lib/postgresql/*/bin && ! -e $bin/../lib/$2.so ]] || return 0
     major=$(basename "${bin%/bin}")
-    (apt_install "postgresql-$major-pglogical") || say "pglogical is unavailable: skipping the tests that need it"
+    (apt_install "postgresql-$major-$1") || say "$2 is unavailable: skipping the tests that need it"
 }
 
 # Go 1.21 and later download the toolchain version that client/examples/go requires.

@@ -102,7 +102,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
 
 /// The version of the event triggers, as given by a comment in `record_ddl`. Version 1 has no such
 /// comment.
-const VERSION: u32 = 25;
+const VERSION: u32 = 26;
 
 /// The number of event triggers that `ddl/triggers.sql` creates.
 const TRIGGER_COUNT: usize = 9;

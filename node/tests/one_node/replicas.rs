@@ -11,6 +11,7 @@ mod key_order;
 mod local_differences;
 mod local_objects;
 mod lost_ddl;
+mod maintenance;
 mod messages;
 mod migrations;
 mod omitted_rows;

@@ -32,7 +32,7 @@ const EXCEPT_SINCE: u32 = 190_000;
 /// generated column.
 const GENERATED_CHECKED_SINCE: u32 = 180_000;
 
-/// Selects all tables except temporary and system tables. Keys are the unique indexes that
+/// Selects all tables except temporary and system tables, and those with which pg_repack rebuilds ours. Keys are the unique indexes that
 /// PostgreSQL accepts as a replica identity: valid, not deferrable, not partial and without
 /// expressions. A partition whose concurrent detach has not finished has no parent, as for pgoutput.
 ///
@@ -62,6 +62,9 @@ const TABLES: &str = "\
       SELECT max(attgenerated) AS kind FROM pg_attribute \
       WHERE attrelid = c.oid AND attgenerated <> '' AND NOT attisdropped) m \
     WHERE c.relkind IN ('r', 'p', 'f') AND c.relpersistence <> 't' AND c.oid >= 16384 \
+      AND (n.nspname <> 'repack' OR NOT EXISTS (\
+        SELECT FROM pg_class own JOIN pg_namespace s ON s.oid = own.relnamespace \
+        WHERE s.nspname = 'pgcapture' AND c.relname IN ('log_' || own.oid, 'table_' || own.oid))) \
       AND n.nspname NOT IN ('pg_catalog', 'information_schema') ORDER BY n.nspname, c.relname";
 
 /// The catalogs that determine which tables are captured, who owns them, and whether the event triggers

@@ -11,6 +11,38 @@ BEGIN
 END
 $function$;
 
+-- After a GRANT, which may come from a script for all schemas: revokes the privileges with which a role could make the event
+-- triggers run its code. CREATE on our schema stays if the statement names it, because a login of pgcapture can need it.
+CREATE OR REPLACE FUNCTION pgcapture.revoke_excess(words text)
+RETURNS void LANGUAGE plpgsql AS $function$
+DECLARE
+    excess record;
+BEGIN
+    FOR excess IN SELECT privilege, string_agg(DISTINCT object, ', ') AS objects,
+            CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS role_name
+        FROM (
+            SELECT 'TRIGGER ON TABLE', c.oid::regclass::text, grantee
+            FROM pg_depend JOIN pg_class c ON c.oid = objid, aclexplode(relacl)
+            WHERE (classid, refclassid, refobjid) = ('pg_class'::regclass, 'pg_namespace'::regclass, 'pgcapture'::regnamespace)
+            AND privilege_type = 'TRIGGER' AND grantee <> relowner AND pgcapture.is_recent(c.xmin) AND pg_has_role(relowner, 'USAGE')
+            UNION ALL SELECT 'CREATE ON SCHEMA', nspname::text, grantee FROM pg_namespace n, aclexplode(nspacl)
+            WHERE nspname = 'pgcapture' AND privilege_type = 'CREATE' AND grantee <> nspowner AND pgcapture.is_recent(n.xmin)
+            AND words ~* '^[[:space:]]*grant[[:space:]]+all[[:space:]]+(privileges[[:space:]]+)?on[[:space:]]+schema[[:>:]].*pgcapture'
+            AND lower(CASE grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(grantee) END) IN (
+                SELECT btrim(name[1], '"') FROM regexp_matches(
+                    substring(lower(words) FROM '[[:space:]"]to[[:space:]]*(.*)$'), '"[^"]*"|[^[:space:]",]+', 'g') name)
+        ) granted (privilege, object, grantee) GROUP BY privilege, grantee
+    LOOP
+        IF pgcapture.run_own(format('REVOKE %s %s FROM %s CASCADE', excess.privilege, excess.objects, excess.role_name), false) THEN
+            PERFORM pgcapture.notify_client('WARNING'::text,
+                format('pgcapture has revoked %s %s from %s, because that role could otherwise act as %I',
+                    excess.privilege, excess.objects, excess.role_name, current_user),
+                'Leave the schema pgcapture out of grants on all schemas.'::text);
+        END IF;
+    END LOOP;
+END
+$function$;
+
 -- Lets the roles that can dump the database read our tables, which pg_dump locks like all others: the owner of the
 -- database, and each role that may read all other tables. Other roles may not, because statements can hold secrets.
 -- State of kind `reader` lists the grants of these roles, which this function takes back.

@@ -174,6 +174,7 @@ DECLARE
     is_locked boolean := false;
     started text := nullif(current_setting('pgcapture.backend_start', true), '');
     row_id int;
+    highest int;
 BEGIN
     -- This copies the state of every session, so it is asked once per session.
     IF started IS NULL THEN
@@ -216,6 +217,15 @@ BEGIN
 EXCEPTION WHEN query_canceled OR OTHERS THEN
     IF is_locked THEN
         PERFORM pg_advisory_unlock(lock_key);
+    END IF;
+    -- A script may have reset the sequence. The gap skips the rows of open transactions.
+    IF SQLSTATE = '23505' OR SQLSTATE = '22003' AND row_id IS NULL THEN -- unique_violation, numeric_value_out_of_range
+        SELECT coalesce(max(id), 0) INTO highest FROM pgcapture.ddl_logs;
+        IF coalesce(highest >= row_id, true) THEN
+            PERFORM setval('pgcapture.ddl_logs_id_seq', highest::bigint + 10000);
+            PERFORM pgcapture.write_row(statement, tag, number, author, effects);
+            RETURN;
+        END IF;
     END IF;
     RAISE;
 END
@@ -263,6 +273,22 @@ BEGIN
             SELECT class, id
             UNION SELECT refclassid, refobjid FROM needed JOIN pg_depend USING (classid, objid) WHERE objsubid = 0)
         SELECT FROM needed WHERE classid = 'pg_namespace'::regclass AND objid = pg_my_temp_schema());
+END
+$function$;
+
+-- Tells whether a statement or a name belongs to pg_repack's work on one of our tables. A replica lacks that table, and
+-- pg_repack fails if the table gets rows from its own statements. Other roles cannot hide their DDL with such a name.
+CREATE OR REPLACE FUNCTION pgcapture.is_repacking(words text)
+RETURNS boolean LANGUAGE plpgsql STABLE AS $function$
+BEGIN
+    IF coalesce(position('repack' IN words), 0) = 0 THEN
+        RETURN false;
+    END IF;
+    RETURN EXISTS (SELECT FROM pg_roles WHERE rolname = current_setting('pgcapture.caller_role')
+            AND pg_has_role(oid, (SELECT relowner FROM pg_class WHERE oid = 'pgcapture.ddl_logs'::regclass), 'USAGE'))
+        AND (words ~ '^(CREATE|DROP) TRIGGER (IF EXISTS )?repack_trigger ([A-Z ]+ )?ON pgcapture[.]'
+            OR EXISTS (SELECT FROM pg_class WHERE relnamespace = 'pgcapture'::regnamespace
+                AND oid::text = substring(words FROM '[[:<:]]repack[.](?:pk|log|table)_([0-9]+)[[:>:]]')));
 END
 $function$;
 
@@ -529,7 +555,7 @@ $function$;
 -- extensions, and objects of this server: publications, subscriptions, user mappings and our own schema.
 CREATE OR REPLACE FUNCTION pgcapture.record_ddl() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET jit = off SET plan_cache_mode = force_generic_plan AS $function$
--- pgcapture DDL capture, version 25
+-- pgcapture DDL capture, version 26
 DECLARE
     is_drop constant boolean := TG_TAG LIKE 'DROP %' AND TG_TAG <> 'DROP OWNED';
     author text := current_setting('pgcapture.caller_role', true);
@@ -588,7 +614,11 @@ BEGIN
     -- For watch_tables(), which fires next.
     PERFORM set_config('pgcapture.words', CASE WHEN TG_TAG IN ('ALTER TABLE', 'ALTER SCHEMA') THEN left(found.words, 10000)
         WHEN TG_TAG ~ '^DROP' THEN right(found.words, 100) ELSE '' END, true);
+    IF TG_TAG = 'GRANT' AND author IS NOT NULL THEN
+        PERFORM pgcapture.revoke_excess(found.words);
+    END IF;
     IF found.is_member OR is_temporary OR is_apart OR is_drop AND TG_EVENT = 'ddl_command_end'
+        OR pgcapture.is_repacking(found.words)
         -- Nothing has changed, or REFRESH MATERIALIZED VIEW CONCURRENTLY works with tables of its own.
         OR total = 0 AND found.words ~* '[[:<:]](if[[:space:]]+(not[[:space:]]+)?exists|pg_temp_[0-9]+)[[:>:]]'
         OR TG_EVENT = 'ddl_command_start'

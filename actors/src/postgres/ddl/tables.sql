@@ -694,6 +694,7 @@ BEGIN
     ELSIF TG_TAG IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE', 'ALTER FOREIGN TABLE') THEN
         FOR id IN SELECT DISTINCT objid FROM pg_event_trigger_ddl_commands()
             WHERE object_type = 'table' AND schema_name NOT IN ('pg_temp', 'pgcapture') AND NOT in_extension
+            AND NOT pgcapture.is_repacking(object_identity)
         LOOP
             PERFORM pgcapture.after_table(id, TG_TAG, words);
         END LOOP;
