@@ -46,11 +46,17 @@ use_other_majors() {
 # install_extension PACKAGE LIBRARY: works only for Debian's PostgreSQL. With any other installation, the tests of the
 # extension are skipped.
 install_extension() {
-    local bin major
+    local bin major server version
     bin=$(dirname "$(readlink -f "$(postgres_bin)/postgres")")
     [[ $bin == /usr/lib/postgresql/*/bin && ! -e $bin/../lib/$2.so ]] || return 0
     major=$(basename "${bin%/bin}")
-    (apt_install "postgresql-$major-$1") || say "$2 is unavailable: skipping the tests that need it"
+    # The newest build of an extension can need a newer server. Installing that would restart the machine's own servers.
+    server=$(dpkg-query --show --showformat='${Package}=${Version}' "postgresql-$major")
+    (apt_install "$server" "postgresql-$major-$1") && return 0
+    for version in $(apt-cache madison "postgresql-$major-$1" | awk 'NR > 1 { print $3 }'); do
+        (apt_install "$server" "postgresql-$major-$1=$version") && return 0
+    done
+    say "$2 is unavailable: skipping the tests that need it"
 }
 
 # Go 1.21 and later download the toolchain version that client/examples/go requires.
