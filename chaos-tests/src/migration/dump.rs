@@ -31,6 +31,18 @@ const FOREIGN_KEY_HEADINGS: &str = "SELECT format('Name: %s %s; Type: FK CONSTRA
      FROM pg_constraint c JOIN pg_class t ON t.oid = conrelid JOIN pg_namespace n ON n.oid = relnamespace \
      WHERE contype = 'f' ORDER BY (SELECT min(tgname::text) FROM pg_trigger WHERE tgconstraint = c.oid)";
 
+/// Removes the internal column option that a `pg_dump` prints if it is older than the server's minor version.
+fn without_column_version(line: &str) -> Option<String> {
+    let Some((start, rest)) = line.split_once("pg_attver=") else {
+        return Some(line.to_owned());
+    };
+    let rest = rest.trim_start_matches(|it: char| it.is_ascii_digit());
+    match rest.strip_prefix(", ") {
+        Some(options) => Some(format!("{start}{options}")),
+        None => start.strip_suffix(", ").map(|it| format!("{it}{rest}")),
+    }
+}
+
 /// A plain-text dump without pgcapture's own objects.
 #[derive(Debug)]
 pub(super) struct Dump(String);
@@ -62,7 +74,8 @@ impl Dump {
         let entries: Vec<_> = text.split(ENTRY_START).filter(|it| !is_ours(it)).collect();
         let text = entries.join(ENTRY_START);
         let without_psql_commands = text.lines().filter(|line| !line.starts_with('\\'));
-        Self(without_psql_commands.collect::<Vec<_>>().join("\n"))
+        let lines = without_psql_commands.filter_map(without_column_version);
+        Self(lines.collect::<Vec<_>>().join("\n"))
     }
 
     /// Sorts the dump's indexes and foreign keys into their order of creation in `database`. That

@@ -36,7 +36,7 @@ pub use self::{
     queue::{PieceQueue, QueuedTable},
     script::{
         has_implicit_operator, not_null_lookalikes, with_bare_row_operators, with_optional_schemas,
-        without_tablespaces,
+        without_column_versions, without_tablespaces,
     },
     superuser_statements::SuperuserStatement,
     unused::{ReplicaCatalog, UnusedKind, UnusedObject, UnusedSelection},

@@ -32,9 +32,9 @@ const EXCEPT_SINCE: u32 = 190_000;
 /// generated column.
 const GENERATED_CHECKED_SINCE: u32 = 180_000;
 
-/// Selects all tables except temporary and system tables, and those with which pg_repack rebuilds ours. Keys are the unique indexes that
-/// PostgreSQL accepts as a replica identity: valid, not deferrable, not partial and without
-/// expressions. A partition whose concurrent detach has not finished has no parent, as for pgoutput.
+/// Selects all tables except temporary and system tables, and those with which pg_repack rebuilds ours.
+/// Keys are the unique indexes that PostgreSQL accepts as a replica identity: valid, not deferrable, not partial and
+/// without expressions. A partition whose concurrent detach has not finished has no parent, as for pgoutput.
 ///
 /// Details are fetched with a lateral lookup per table. When the catalog lacks statistics, as after
 /// many tables were created, plain joins scan the whole catalog for each table.

@@ -4,7 +4,7 @@ use std::{io::Write as _, path::Path, time::Duration};
 
 use pgcapture_engine::apply::initial_copy::{
     ColumnTemplates, GuardedEntries, KeyOrder, choose, choose_all, standard_statements,
-    with_column_order, with_optional_schemas, without_tablespaces,
+    with_column_order, with_optional_schemas, without_column_versions, without_tablespaces,
 };
 use tempfile::{NamedTempFile, TempPath};
 use tokio::{
@@ -126,6 +126,9 @@ impl Archive {
         let mut script = run("pg_restore", command).await?;
         if name == "post-data" {
             script = self.key_order.with_references(&script);
+        }
+        if script.contains("pg_attver=") {
+            script = without_column_versions(&script);
         }
         if name == "pre-data" && !self.optional_schemas.is_empty() {
             script = with_optional_schemas(&script, &self.optional_schemas);

@@ -2,7 +2,7 @@
 //!
 //! The script is tokenized, because a name, a literal or a function body can contain text that looks like a statement.
 
-use crate::apply::ddl::{Kind, Tokens, split};
+use crate::apply::ddl::{Kind, Tokens, split, upper_tokens};
 
 /// Splits a text into its leading comments and its statement.
 fn split_heading(text: &str) -> (&str, &str) {
@@ -104,6 +104,33 @@ pub fn without_tablespaces(script: &str, missing: &[String]) -> String {
     })
 }
 
+/// Removes the column option `pg_attver`. Minor versions from 15.20 on keep internal state in it, which a `pg_dump` of an earlier
+/// minor version prints. The value means nothing on another server, and an earlier one rejects it.
+#[must_use]
+pub fn without_column_versions(script: &str) -> String {
+    rewritten(script, |statement| {
+        // A name can contain these words too, but the options cannot.
+        let (start, options) = statement.strip_suffix(')')?.rsplit_once(" SET (")?;
+        let is_column = ["ALTER TABLE ONLY ", "ALTER FOREIGN TABLE ONLY "]
+            .iter()
+            .any(|it| start.starts_with(it))
+            && upper_tokens(start)
+                .iter()
+                .rev()
+                .nth(1)
+                .is_some_and(|it| it == "COLUMN");
+        let kept = Vec::from_iter(
+            options
+                .split(", ")
+                .filter(|it| !it.starts_with("pg_attver=")),
+        );
+        is_column.then(|| match kept.is_empty() {
+            true => String::new(),
+            false => format!("{start} SET ({})", kept.join(", ")),
+        })
+    })
+}
+
 /// Rewrites a script to accept the schemas in `optional` if they exist.
 #[must_use]
 pub fn with_optional_schemas(script: &str, optional: &[String]) -> String {
@@ -128,6 +155,17 @@ pub fn not_null_lookalikes(script: &str) -> Vec<(&str, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_version_is_removed_from_a_columns_options() {
+        let column = r#"ALTER TABLE ONLY "s"."t" ALTER COLUMN "a SET (""#;
+        let default = format!("{column} SET DEFAULT f(' SET (pg_attver=1')");
+        let script = format!(
+            "{column} SET (pg_attver=7);\n{column} SET (pg_attver=7, n_distinct=5);\n{default};"
+        );
+        let expected = format!(";\n{column} SET (n_distinct=5);\n{default};");
+        assert_eq!(without_column_versions(&script), expected);
+    }
 
     #[test]
     fn constraints_named_like_a_not_null_are_found() {
