@@ -121,28 +121,7 @@ impl Writer<'_> {
         statement: &Statement<'s>,
     ) -> Result<(Attempt, FallbackContext<'s>), Abort> {
         let tag = statement.tag;
-        let (mut updates_trusted_extension, mut has_newer_extension) = (false, false);
-        if let Some(name) = updated_extension(tag, statement.sql) {
-            updates_trusted_extension =
-                self.stand_ins.is_some() && self.session.is_trusted_extension(&name).await?;
-            if let Some(version) = extension_version(statement.sql) {
-                has_newer_extension = self.session.has_newer_extension(&name, &version).await?;
-            }
-        }
-        let new_extension = statement.new_extension();
-        let has_new_extension = match new_extension.filter(|_| !self.options.has_owners) {
-            Some(it) => {
-                self.session
-                    .has_superusers_extension(&it.name, &it.schema)
-                    .await?
-            }
-            None => false,
-        };
         let circumstances = FallbackContext {
-            updates_trusted_extension,
-            has_newer_extension,
-            new_extension: new_extension.map(|it| it.name.as_str()),
-            has_new_extension,
             is_by_superuser: statement.effects.is_some_and(|it| it.superuser)
                 // Earlier releases do not record this flag. An extension script is not code of the
                 // statement's author.
@@ -153,7 +132,7 @@ impl Writer<'_> {
             sets_schema_owner: sets_schema_owner(tag, statement.sql),
             names_database: without_database(statement.sql, statement.database()) != statement.sql,
             needs_type_owner: needs_type_owner(tag, statement.sql),
-            ..self.circumstances(tag)
+            ..self.extension_circumstances(statement).await?
         };
         if let Some(stand_ins) = self
             .stand_ins
@@ -201,6 +180,29 @@ impl Writer<'_> {
                 .await?;
         }
         Ok((attempt, circumstances))
+    }
+
+    /// Like [`Self::circumstances`], with the facts about the extension that the statement creates or updates.
+    async fn extension_circumstances<'s>(
+        &mut self,
+        statement: &Statement<'s>,
+    ) -> Result<FallbackContext<'s>, Abort> {
+        let mut found = self.circumstances(statement.tag);
+        let session = &mut self.session;
+        if let Some(name) = updated_extension(statement.tag, statement.sql) {
+            found.updates_trusted_extension =
+                found.has_stand_in && session.is_trusted_extension(&name).await?;
+            if let Some(version) = extension_version(statement.sql) {
+                found.has_newer_extension = session.has_newer_extension(&name, &version).await?;
+            }
+        }
+        if let Some(new) = statement.new_extension().filter(|_| !found.has_owners) {
+            found.new_extension = Some(&new.name);
+            found.has_new_extension = session
+                .has_superusers_extension(&new.name, &new.schema)
+                .await?;
+        }
+        Ok(found)
     }
 
     /// Returns whether the replica has none of the objects that the statement touched on the source,
@@ -384,12 +386,10 @@ impl Writer<'_> {
                     .await?;
                 circumstances.risks_local_code = risk.is_some();
             }
-            let advice = risk
+            let risk = risk
                 .as_deref()
-                .filter(|_| circumstances.is_denied(&error.sqlstate))
-                .map(not_as_superuser)
-                .unwrap_or_default();
-            let reason = format!("{}{advice}", redacted(&error));
+                .filter(|_| circumstances.is_denied(&error.sqlstate));
+            let reason = redacted(&error) + &risk.map(not_as_superuser).unwrap_or_default();
             let Some(fallback) = circumstances.fallback(&error.sqlstate, &tried) else {
                 let stand_in = attempt
                     .context
@@ -399,11 +399,7 @@ impl Writer<'_> {
                 let role = stand_in
                     .map(|it| format!(" as the stand-in role {it}"))
                     .unwrap_or_default();
-                let remedy = if advice.is_empty() {
-                    ""
-                } else {
-                    RUN_AS_SUPERUSER
-                };
+                let remedy = risk.map_or("", |_| RUN_AS_SUPERUSER);
                 break format!("{tag}{role}: {reason}{remedy}");
             };
             self.log_fallback(statement, &reason, fallback);
