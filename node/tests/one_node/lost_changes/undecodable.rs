@@ -1,6 +1,6 @@
 //! A transaction that PostgreSQL cannot decode halts the source, and only that transaction is lost.
 
-use pgcapture_harness::{Harness, Result, Server, until};
+use pgcapture_harness::{Result, Server, skip, until};
 use serde_json::Value;
 
 use super::{ACCEPT, listed_gaps, next_gap};
@@ -11,8 +11,8 @@ use crate::{T, support::setups::captured_with};
 ///
 /// It renames the table twice, and rolls the first attempt back. VACUUM lets the second `pg_class` row
 /// take the place of the first. Decoding then sees that row too early, beside its predecessor.
-async fn insert_around_undecodable(harness: &Harness, id: i64, earlier: &str) -> Result<()> {
-    let (server, (lost, last)) = (&harness.server, (id + 1, id + 2));
+async fn insert_around_undecodable(server: &Server, id: i64, earlier: &str) -> Result<()> {
+    let (lost, last) = (id + 1, id + 2);
     let vacuum = "VACUUM (INDEX_CLEANUP ON) pg_class";
     // ALTER TABLE makes decoding look the table up again for its next row.
     let first = format!("INSERT INTO t VALUES ({id}); ALTER TABLE t SET (fillfactor = 90)");
@@ -35,8 +35,26 @@ async fn insert_around_undecodable(harness: &Harness, id: i64, earlier: &str) ->
     Ok(())
 }
 
+/// Returns whether PostgreSQL itself fails to decode that transaction. Otherwise reports the test as skipped.
+async fn server_has_the_bug() -> Result<bool> {
+    let server = Server::start().await?;
+    server.sql(T).await?;
+    let slot = "SELECT pg_create_logical_replication_slot('probe', 'test_decoding')";
+    server.sql(slot).await?;
+    insert_around_undecodable(&server, 10, "").await?;
+    let decode = "SELECT FROM pg_logical_slot_peek_changes('probe', NULL, NULL)";
+    match server.sql(decode).await {
+        Ok(_) => skip("this minor version decodes the transaction").map(|()| false),
+        Err(error) if format!("{error:#}").contains("unexpected duplicate") => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn an_undecodable_transaction_is_skipped_alone_on_each_major() -> Result<()> {
+    if !server_has_the_bug().await? {
+        return Ok(());
+    }
     let harness = captured_with(T, "--ddl off").await?;
     let node = &harness.node;
     let parameters = [("Gaps", true.into()), ("Start", "earliest".into())];
@@ -49,7 +67,7 @@ async fn an_undecodable_transaction_is_skipped_alone_on_each_major() -> Result<(
         node.run(&format!("source set shop {options}\nsource pause shop"))
             .await?;
         node.until_state("shop", "paused").await?;
-        insert_around_undecodable(&harness, id, "").await?;
+        insert_around_undecodable(&harness.server, id, "").await?;
         node.run("source resume shop").await?;
         assert_eq!(consumer.take_until(id).await?, [id]);
         if !options.contains("continue") {
@@ -74,6 +92,9 @@ async fn an_undecodable_transaction_is_skipped_alone_on_each_major() -> Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_releases_the_locks_of_a_transaction_that_stays_incomplete() -> Result<()> {
+    if !server_has_the_bug().await? {
+        return Ok(());
+    }
     let schema = format!("{T}; CREATE TABLE other (id bigint PRIMARY KEY)");
     let (harness, copy) = tokio::try_join!(captured_with(&schema, "--ddl off"), Server::start())?;
     let url = copy.url("postgres");
@@ -81,7 +102,7 @@ async fn a_replica_releases_the_locks_of_a_transaction_that_stays_incomplete() -
         .node
         .run(&format!("replica add r --source shop --follow --url {url}"))
         .await?;
-    insert_around_undecodable(&harness, 10, "INSERT INTO other VALUES (1);").await?;
+    insert_around_undecodable(&harness.server, 10, "INSERT INTO other VALUES (1);").await?;
     harness.node.until_diagnostic("shop", "PGC-S39").await?;
     until("the replica to roll back", async || {
         let log = harness.node.log();

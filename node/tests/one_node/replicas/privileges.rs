@@ -490,7 +490,9 @@ async fn code_in_a_table_leaves_nothing_for_the_session_to_run() -> Result<()> {
     pair.follow("--whole-schema --on-conflict skip").await?;
     let statements = [
         "ALTER TABLE public.other ADD CHECK (public.obey('planted', 'SELECT') IS NOT NULL)",
-        "CREATE DOMAIN pg_temp.text AS int",
+        // From 15.20 on, PostgreSQL itself rejects a temporary type here.
+        "DO 'BEGIN CREATE DOMAIN pg_temp.text AS int; \
+         EXCEPTION WHEN insufficient_privilege THEN CREATE DOMAIN public.text AS int; END'",
     ];
     for (id, statement) in statements.iter().enumerate() {
         let insert = format!("INSERT INTO t VALUES ({id}, $${statement}$$)");
