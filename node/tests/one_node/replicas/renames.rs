@@ -1,29 +1,53 @@
 //! A replica replays a statement with the names that it had on the source, although a concurrent rename committed first.
 
-use pgcapture_harness::Result;
+use pgcapture_harness::{Result, Server, skip};
 
 use super::pair::Pair;
 
 const TYPES: &str = "CREATE TABLE done (id int PRIMARY KEY); CREATE TYPE a AS ENUM ('a'); CREATE TYPE b AS ENUM ('b')";
 const SWAP: &str = "ALTER TYPE a RENAME TO old; ALTER TYPE b RENAME TO a";
+/// Fails a rename that waits for the transaction that it is meant to overtake.
+const NEVER_HANG: &str = "SET LOCAL lock_timeout = '1min'";
 
-#[tokio::test(flavor = "multi_thread")]
-async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
-    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TYPE e0 AS ENUM ('a'); CREATE SCHEMA s; \
-         CREATE TABLE t (id int PRIMARY KEY, e e0); CREATE FUNCTION f(e0) RETURNS int RETURN 1; CREATE TYPE other AS ENUM (); \
-         CREATE SEQUENCE q; CREATE TABLE pair (id int); CREATE TEXT SEARCH CONFIGURATION words (COPY = simple)";
-    let pair = Pair::of(schema, "").await?;
+/// Returns whether a statement locks the objects that it uses, as in PostgreSQL 15.20 and 18.6. Most renames wait for that lock,
+/// so only those of types and indexes can overtake the statement.
+async fn locks_used_objects(server: &Server) -> Result<bool> {
+    let session = server.session("postgres").await?;
+    session
+        .sql("CREATE FUNCTION probe() RETURNS int RETURN 1")
+        .await?;
+    session
+        .sql("BEGIN; CREATE TABLE probe (id int DEFAULT probe())")
+        .await?;
+    let locks = "SELECT count(*) FROM pg_locks WHERE classid = 'pg_proc'::regclass";
+    let locks = server.value(locks).await?;
+    session.sql("ROLLBACK; DROP FUNCTION probe").await?;
+    Ok(locks != "0")
+}
+
+/// Runs each statement in a transaction that commits after its renames, and then compares the schemas.
+async fn overtake(pair: &Pair, races: &[(&str, &str)]) -> Result<()> {
     pair.follow("--whole-schema").await?;
     let source = &pair.harness.server;
     let slow = source.session("postgres").await?;
-    for (statement, renames) in [
+    for (statement, renames) in races {
+        slow.sql(&format!("BEGIN; {statement}")).await?;
+        source.sql(&format!("{NEVER_HANG}; {renames}")).await?;
+        slow.sql("COMMIT").await?;
+    }
+    pair.until_applied().await?;
+    assert_eq!(pair.schema_differences().await?, [""; 0]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
+    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TYPE e0 AS ENUM ('a'); CREATE SCHEMA r; \
+         CREATE TABLE t (id int PRIMARY KEY, e e0); CREATE TYPE other AS ENUM (); CREATE SEQUENCE q";
+    let races = [
         ("ALTER TYPE e0 ADD VALUE 'b'", "ALTER TYPE e0 RENAME TO e1"),
         // The statement's text does not name the type. Only its recorded schema fingerprint does.
-        ("CREATE TABLE u (LIKE t)", "ALTER TYPE e1 RENAME TO e2"),
-        (
-            "CREATE TABLE s.v (id int DEFAULT f('a'))",
-            "ALTER FUNCTION f(e2) RENAME TO g; ALTER TYPE e2 RENAME TO e3; ALTER SCHEMA s RENAME TO r",
-        ),
+        ("CREATE TABLE u (LIKE t)", "ALTER TYPE e1 RENAME TO e3"),
         // The names still exist, but have changed places.
         (
             "CREATE TABLE w (e e3 DEFAULT 'a' CHECK (e <> 'b'))",
@@ -39,13 +63,8 @@ async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
             "ALTER TYPE e4 RENAME VALUE 'a' TO 'it''s'; ALTER TYPE e4 ADD VALUE 'a'; ALTER TYPE e4 RENAME TO e5; CREATE TYPE e4 AS ENUM ()",
         ),
         (
-            "CREATE TABLE numbered (id int DEFAULT nextval('q'), p pair)",
-            "ALTER TABLE q RENAME TO q2; CREATE SEQUENCE q; ALTER TABLE pair RENAME TO pair2; CREATE TABLE pair (id int)",
-        ),
-        (
-            "CREATE VIEW named AS SELECT 't_pkey'::regclass AS i, 'words'::regconfig AS c",
-            "ALTER INDEX t_pkey RENAME TO t_key; CREATE INDEX t_pkey ON t (e); \
-             ALTER TEXT SEARCH CONFIGURATION words RENAME TO terms; CREATE TEXT SEARCH CONFIGURATION words (COPY = simple)",
+            "CREATE VIEW named AS SELECT 't_pkey'::regclass AS i",
+            "ALTER INDEX t_pkey RENAME TO t_key; CREATE INDEX t_pkey ON t (e)",
         ),
         // The move cannot be undone, because the new table has an index of the same name. The statement does not use the table.
         (
@@ -61,36 +80,67 @@ async fn ddl_is_replayed_after_a_rename_that_has_overtaken_it() -> Result<()> {
             "CREATE TABLE z (e e5)",
             "ALTER TYPE e4 RENAME TO gone; CREATE TYPE e4 AS ENUM (); DROP TYPE gone",
         ),
-    ] {
-        slow.sql(&format!("BEGIN; {statement}")).await?;
-        source.sql(renames).await?;
-        slow.sql("COMMIT").await?;
-    }
-    pair.until_applied().await?;
-    assert_eq!(pair.schema_differences().await?, [""; 0]);
-    Ok(())
+    ];
+    overtake(&Pair::of(schema, "").await?, &races).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ddl_is_replayed_after_a_move_that_has_overtaken_it() -> Result<()> {
-    let objects = "CREATE TYPE a AS ENUM ('a'); CREATE FUNCTION f(int) RETURNS int RETURN 1";
-    let moves = format!(
-        "ALTER TYPE a SET SCHEMA archive; ALTER FUNCTION public.f(int) SET SCHEMA archive; {objects}; \
-         ALTER TABLE numbered SET SCHEMA archive"
+async fn ddl_is_replayed_after_a_rename_of_an_object_that_it_has_not_locked_on_each_major()
+-> Result<()> {
+    let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TYPE e AS ENUM ('a'); CREATE SCHEMA s; \
+         CREATE FUNCTION f(e) RETURNS int RETURN 1; CREATE SEQUENCE q; CREATE TABLE pair (id int); \
+         CREATE TEXT SEARCH CONFIGURATION words (COPY = simple)";
+    let pair = Pair::of(schema, "").await?;
+    if locks_used_objects(&pair.replica).await? {
+        return skip("in this minor version, these renames wait for the statement");
+    }
+    let races = [
+        (
+            "CREATE TABLE s.v (id int DEFAULT f('a'))",
+            "ALTER FUNCTION f(e) RENAME TO g; ALTER TYPE e RENAME TO e2; ALTER SCHEMA s RENAME TO r",
+        ),
+        // New objects have taken the names.
+        (
+            "CREATE TABLE numbered (id int DEFAULT nextval('q'), p pair)",
+            "ALTER TABLE q RENAME TO q2; CREATE SEQUENCE q; ALTER TABLE pair RENAME TO pair2; CREATE TABLE pair (id int)",
+        ),
+        (
+            "CREATE VIEW named AS SELECT 'words'::regconfig AS c",
+            "ALTER TEXT SEARCH CONFIGURATION words RENAME TO terms; CREATE TEXT SEARCH CONFIGURATION words (COPY = simple)",
+        ),
+    ];
+    overtake(&pair, &races).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ddl_is_replayed_after_a_move_that_has_overtaken_it_on_each_major() -> Result<()> {
+    let (new_type, new_function) = (
+        "CREATE TYPE a AS ENUM ('a')",
+        "CREATE FUNCTION f(int) RETURNS int RETURN 1",
+    );
+    let type_move = format!("{NEVER_HANG}; ALTER TYPE a SET SCHEMA archive; {new_type}");
+    let other_moves = format!(
+        "ALTER FUNCTION public.f(int) SET SCHEMA archive; {new_function}; ALTER TABLE numbered SET SCHEMA archive"
     );
     for options in ["--whole-schema", ""] {
         let schema = format!(
-            "CREATE TABLE done (id int PRIMARY KEY); CREATE SCHEMA archive; {objects}; \
+            "CREATE TABLE done (id int PRIMARY KEY); CREATE SCHEMA archive; {new_type}; {new_function}; \
              CREATE TABLE numbered (id int PRIMARY KEY DEFAULT f(1), a a); CREATE SEQUENCE q OWNED BY numbered.id"
         );
         let pair = Pair::of(&schema, "").await?;
+        let others_wait = locks_used_objects(&pair.replica).await?;
         pair.follow(options).await?;
         let source = &pair.harness.server;
         let slow = source.session("postgres").await?;
         slow.sql("BEGIN; CREATE TABLE t (id int PRIMARY KEY DEFAULT f(1) + nextval('q'), v a)")
             .await?;
-        source.sql(&moves).await?;
-        slow.sql("COMMIT").await?;
+        source.sql(&type_move).await?;
+        if others_wait {
+            slow.sql(&format!("COMMIT; {other_moves}")).await?;
+        } else {
+            source.sql(&format!("{NEVER_HANG}; {other_moves}")).await?;
+            slow.sql("COMMIT").await?;
+        }
         pair.until_applied().await?;
         let columns = "SELECT string_agg(coalesce(column_default, udt_schema), ', ' ORDER BY ordinal_position) \
              FROM information_schema.columns WHERE table_name = 't'";
