@@ -50,7 +50,7 @@ pub use self::{
     tables::{CopyTable, Plan, Scope},
     target::Target,
     trial::TrialFindings,
-    whole::{LACKS_MEMBERSHIP, Unsupported, unsupported},
+    whole::{LACKS_MEMBERSHIP, Unsupported, owners_without_membership, unsupported},
 };
 pub(super) use self::{
     refresh::database_search_path, rows::copy_pages, tables::ALL_PAGES, trial::TrialRestore,

@@ -13,6 +13,7 @@ mod keyless;
 mod pgbouncer;
 mod privileges;
 mod publication;
+mod tablespaces;
 mod trial;
 mod views;
 

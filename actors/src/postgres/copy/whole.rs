@@ -346,6 +346,15 @@ async fn used_roles(source: &mut Connection) -> Result<Vec<(String, bool)>, PgEr
         .collect()
 }
 
+/// Returns the quoted names of the source's owners that exist on the replica, and whose objects its role cannot restore.
+pub async fn owners_without_membership(
+    source: &mut Connection,
+    replica: &mut Connection,
+) -> Result<Vec<String>, PgError> {
+    let roles = used_roles(source).await?;
+    Ok(check_roles(replica, &roles).await?.without_membership)
+}
+
 /// The quoted names of the source's roles that prevent a copy.
 #[derive(Default)]
 struct RoleProblems {

@@ -21,6 +21,10 @@ const NAMED: &str = "SELECT unnest($1::regclass[])::oid";
 /// Enables DDL capture, because the source's other replicas must also receive the statement.
 const RECORDED: &str = "SET LOCAL pgcapture.replaying = off;";
 
+/// Makes a superuser act as the table's owner, because a replica whose role is no superuser cannot replay a superuser's DDL.
+const AS_OWNER: &str = "CASE WHEN current_setting('is_superuser')::boolean \
+     AND has_schema_privilege(relowner, relnamespace, 'USAGE') THEN format('SET LOCAL ROLE %s; ', relowner::regrole) END";
+
 /// A table and its replica identity before the upgrade.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormerIdentity {
@@ -70,7 +74,8 @@ impl Database {
         self.create_pgcapture_objects(TABLE, Some((insert.as_str(), parameters)))
             .await?;
         let alter = format!(
-            "SELECT oid, format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', oid::regclass) {from}"
+            "SELECT oid, concat({AS_OWNER}, format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', oid::regclass), \
+             '; SET LOCAL role TO DEFAULT') {from}"
         );
         self.alter_each_with(RECORDED, &alter, parameters).await
     }

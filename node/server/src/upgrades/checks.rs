@@ -8,7 +8,7 @@ use pgcapture_actors::{
         Config, PgError,
         apply::APPLICATION_PREFIX,
         catalog::{self, PreflightRequest, preflight},
-        copy::unsupported,
+        copy::{LACKS_MEMBERSHIP, owners_without_membership, unsupported},
         ddl::{DdlRecorder, ddl_capture},
         ownership::check_owners,
         superusers::promotions,
@@ -23,7 +23,7 @@ use pgcapture_engine::{
     },
     cluster::{Origin, Source},
     codes::{
-        initial_copy::{NOT_EMPTY, PROMOTED_ROLE},
+        initial_copy::{NOT_EMPTY, NOT_WRITABLE, PROMOTED_ROLE},
         source::SLOT_OTHER_PLUGIN,
         upgrade as codes,
     },
@@ -37,6 +37,9 @@ use crate::sources::{SourceError, SourcePlan};
 /// The agent polls for new tables at least this often.
 pub(super) const NEW_TABLES_WAIT_MAX: Duration = Duration::from_secs(45);
 const NEW_TABLES_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum number of statements in one warning. The next check lists the rest.
+const TABLESPACE_STATEMENTS_MAX: usize = 50;
 
 /// The options of `upgrade plan` and `upgrade start`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -113,15 +116,22 @@ async fn future_inventory(
     from: &mut Database,
     to: &mut Database,
     globals: Globals,
+    is_new: bool,
 ) -> Result<Inventory, PgError> {
     let (slot, publication) = (&source.slot, &source.publication);
     let script = to.globals_script(from, globals).await?;
     let names = script.names();
-    if names.is_empty() {
+    let checks_owners = is_new && globals.roles;
+    if names.is_empty() && !checks_owners {
         return to.inventory(slot, publication).await;
     }
     let future = match to.begin_globals(&script).await {
-        Ok(()) => Some(to.inventory(slot, publication).await?),
+        Ok(()) => {
+            if checks_owners {
+                check_memberships(plan, from, to).await?;
+            }
+            Some(to.inventory(slot, publication).await?)
+        }
         Err(error @ PgError::Check { .. }) => {
             plan.fail(error.error_code(), error.to_string());
             None
@@ -132,8 +142,54 @@ async fn future_inventory(
     let Some(future) = future else {
         return to.inventory(slot, publication).await;
     };
-    plan.note(format!("start copies: {}", listed(&names)));
+    if !names.is_empty() {
+        plan.note(format!("start copies: {}", listed(&names)));
+    }
     Ok(future)
+}
+
+/// Checks that the initial copy can give each object its owner, with the roles that `to` has now.
+async fn check_memberships(
+    plan: &mut SourcePlan,
+    from: &mut Database,
+    to: &mut Database,
+) -> Result<(), PgError> {
+    let owners = owners_without_membership(from.connection(), to.connection()).await?;
+    if !owners.is_empty() {
+        let text = format!("{LACKS_MEMBERSHIP} {}", listed(&owners));
+        let next = "create these roles on the new server if it lacks them, and grant them to pgcapture's role there";
+        let check = Check::with_code(CheckSeverity::Error, &NOT_WRITABLE, text);
+        plan.checks.push(check.next(next));
+    }
+    Ok(())
+}
+
+/// Warns of the `unusable` tablespaces, and of the grants and options that the other server's tablespaces lack.
+async fn check_tablespaces(
+    plan: &mut SourcePlan,
+    unusable: &[String],
+    from: &mut Database,
+    to: &mut Database,
+) -> Result<(), PgError> {
+    let warning = |text| Check::with_code(CheckSeverity::Warning, &codes::NOT_REPLICATED, text);
+    if !unusable.is_empty() {
+        let text = format!(
+            "the other server does not have these tablespaces, or pgcapture's role lacks CREATE on them, so their \
+             objects go to the default tablespace: {}",
+            listed(unusable)
+        );
+        plan.checks.push(warning(text));
+    }
+    let statements = to.missing_tablespace_statements(from).await?;
+    if !statements.is_empty() {
+        let count = statements.len();
+        let text = format!("the other server's tablespaces lack {count} grant(s) or option(s)");
+        let shown = statements.iter().take(TABLESPACE_STATEMENTS_MAX);
+        let shown = Vec::from_iter(shown.map(String::as_str)).join(" ");
+        let next = format!("on the other server, run: BEGIN READ WRITE; {shown} COMMIT;");
+        plan.checks.push(warning(text).next(next));
+    }
+    Ok(())
 }
 
 /// Checks that the other server has what the source's schema and publication need.
@@ -155,14 +211,7 @@ async fn check_features(
         );
     }
     let missing = unsupported(from.connection(), to.connection()).await?;
-    if !missing.tablespaces.is_empty() {
-        let names = listed(&missing.tablespaces);
-        let text = format!(
-            "the other server does not have these tablespaces, so their objects go to the default \
-             tablespace: {names}"
-        );
-        plan.warn(&codes::NOT_REPLICATED, text);
-    }
+    check_tablespaces(plan, &missing.tablespaces, from, to).await?;
     if !missing.label_providers.is_empty() {
         let names = listed(&missing.label_providers);
         let text = format!(
@@ -251,7 +300,7 @@ impl Upgrades {
         }
         self.await_new_tables(source, from).await?;
         let mut ours = from.inventory(&source.slot, &source.publication).await?;
-        let theirs = future_inventory(&mut plan, source, from, to, options.globals);
+        let theirs = future_inventory(&mut plan, source, from, to, options.globals, is_new);
         let theirs = Box::pin(theirs).await?;
         if options.sets_identities {
             let keyless = keyless_tables(from, source).await?;

@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use pgcapture_actors::postgres::{Config, copy::LACKS_MEMBERSHIP, upgrade::Database};
+use pgcapture_actors::postgres::{
+    Config,
+    copy::LACKS_MEMBERSHIP,
+    upgrade::{Database, Globals},
+};
 use pgcapture_config::check::Check;
 use pgcapture_engine::{
     apply::upgrade::listed,
@@ -120,7 +124,12 @@ impl Upgrades {
         let added = added?;
         match added.follower {
             Some(_) => self.commit(name, start(replica)).await?,
-            None => plan.checks = added.checks,
+            None => {
+                plan.checks = added.checks;
+                if options.globals != Globals::default() {
+                    plan.note("the copied roles and settings remain on the new server".to_owned());
+                }
+            }
         }
         Ok(plan)
     }

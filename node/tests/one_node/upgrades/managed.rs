@@ -113,6 +113,22 @@ async fn the_plan_names_the_privileges_that_an_owner_has_revoked_from_itself() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn no_role_is_copied_if_the_copy_would_still_lack_a_membership() -> Result<()> {
+    let creator = "ALTER ROLE keeper CREATEROLE";
+    let schema =
+        format!("{creator}; CREATE ROLE stranger; CREATE SCHEMA empty AUTHORIZATION stranger");
+    let Some((harness, new)) = managed(&schema).await? else {
+        return Ok(());
+    };
+    new.sql(creator).await?;
+    let start =
+        "upgrade start shop --to $NEW --copy-roles # 3: a member of stranger … nothing was changed";
+    harness.node.run(start).await?;
+    assert_eq!(new.value("SELECT to_regrole('stranger')").await?, "");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_plan_names_a_role_whose_ddl_cannot_be_replayed() -> Result<()> {
     let deploy = "CREATE ROLE deploy LOGIN IN ROLE own";
     let Some((harness, new)) = managed(&format!("{deploy}; GRANT deploy TO keeper")).await? else {

@@ -50,6 +50,29 @@ async fn the_plan_names_differing_defaults_extra_access_and_roles_that_ignore_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_plan_names_the_missing_grants_and_options_of_a_tablespace() -> Result<()> {
+    let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
+    for server in [&harness.server, &new] {
+        let session = server.session("postgres").await?;
+        session
+            .sql("CREATE ROLE app; SET allow_in_place_tablespaces = on")
+            .await?;
+        session.sql("CREATE TABLESPACE fast LOCATION ''").await?;
+    }
+    let statements =
+        "ALTER TABLESPACE fast SET (random_page_cost=1.1); GRANT CREATE ON TABLESPACE fast TO app;";
+    harness.captures(&format!("{statements} {T}"), "").await?;
+    let plan = "upgrade plan shop --to $NEW";
+    let report = harness.node.run(plan).await?.stdout;
+    let advice = format!("BEGIN READ WRITE; {statements} COMMIT;");
+    assert!(report.contains(&advice), "{report}");
+    new.sql(&advice).await?;
+    let report = harness.node.run(plan).await?.stdout;
+    assert!(!report.contains("tablespace"), "{report}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_plan_rejects_a_server_that_would_stay_read_only() -> Result<()> {
     let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
     harness.captures(crate::T, "").await?;
@@ -216,7 +239,11 @@ async fn an_upgrade_is_rolled_back_and_finished_with_the_event_triggers_of_an_ad
     node.run("upgrade start shop --to $NEW").await?;
     let rows = "SELECT count(*) FROM t";
     assert_equal_after("cutover", &harness, &new, rows).await?;
-    new.sql("INSERT INTO t VALUES (1)").await?;
+    new.sql("SET ROLE keeper; INSERT INTO t VALUES (1); CREATE TABLE keyless (v int); RESET ROLE")
+        .await?;
+    // The new server's login is a superuser, whose own DDL the old server's login could not replay.
+    node.run("upgrade start shop --to $NEW --replica-identity-full")
+        .await?;
     assert_equal_after("rollback", &harness, &new, rows).await?;
     assert_equal_after("cutover", &harness, &new, rows).await?;
 
