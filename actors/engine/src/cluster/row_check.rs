@@ -23,7 +23,9 @@ const FAILURE: &str = "row-check-failure";
 const CHECKED_AT: &str = "rows-checked-at";
 /// Option that names the tables at risk that are too large for the default check.
 const OMITTED: &str = "row-check-omitted";
-pub(super) const RESULTS: &[&str] = &[DIFFERENCES, FAILURE, CHECKED_AT, OMITTED];
+/// Option that holds when the conflict policy last skipped a change, as a clause for messages to the operator.
+pub(super) const SKIPPED: &str = "skipped-conflict";
+pub(super) const RESULTS: &[&str] = &[DIFFERENCES, FAILURE, CHECKED_AT, OMITTED, SKIPPED];
 
 impl State {
     #[must_use]

@@ -2,7 +2,7 @@
 //!
 //! The reason is an option of the replica, so it outlasts restarts and failovers. Only a complete verification removes it.
 
-use super::{follower::ConflictRule, spec::SpecChange, state::State};
+use super::{follower::ConflictRule, row_check::SKIPPED, spec::SpecChange, state::State};
 use crate::lsn::Lsn;
 
 /// Option that holds the reason why the replica may differ, as a clause for messages to the operator.
@@ -18,7 +18,8 @@ impl State {
     /// Returns why a replica may differ from its source.
     #[must_use]
     pub fn unverified_reason(&self, replica: &str) -> Option<&str> {
-        self.replica_option(replica, UNVERIFIED)
+        let option = |name| self.replica_option(replica, name);
+        option(UNVERIFIED).or_else(|| option(SKIPPED))
     }
 
     /// Returns whether a logical replica may differ from its source even when it is caught up. Returns false if
@@ -33,7 +34,7 @@ impl State {
             it.on_conflict == ConflictRule::Skip
                 || !it.tables.is_empty()
                 || has(DDL_OFF)
-                || has(UNVERIFIED)
+                || self.unverified_reason(replica).is_some()
                 || self.schema_differences(replica).is_some()
                 || !self.differing_tables(replica).is_empty()
         })
@@ -51,9 +52,22 @@ impl State {
     /// verification does not cover it.
     #[must_use]
     pub fn mark_verified(&self, replica: &str, before: &Self) -> Option<SpecChange> {
-        let reason = self.unverified_reason(replica)?;
-        self.replica_change(replica, &[(UNVERIFIED, None)])
-            .filter(|_| before.unverified_reason(replica) == Some(reason))
+        let is_covered = |name: &&str| {
+            before.replica_option(replica, name) == self.replica_option(replica, name)
+        };
+        let covered = [UNVERIFIED, SKIPPED].into_iter().filter(is_covered);
+        self.replica_update(replica, &Vec::from_iter(covered.map(|name| (name, None))))
+    }
+
+    /// Returns the spec change that records a conflict which did not halt the replica.
+    ///
+    /// Only the policy `skip` leaves a difference. An operator who has turned the row check off accepts differences.
+    #[must_use]
+    pub fn mark_conflict(&self, replica: &str, now: &str) -> Option<SpecChange> {
+        let is_skipped = self.followers.get(replica)?.on_conflict == ConflictRule::Skip;
+        let reason = format!("a conflicting change was skipped at {now}");
+        self.replica_change(replica, &[(SKIPPED, Some(&reason))])
+            .filter(|_| is_skipped && self.row_check(replica) != Some("off"))
     }
 
     /// Returns the spec change that records a correction of a replica whose position is before `end`.
@@ -111,7 +125,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::cluster::{
-        Upgrade,
+        Follower, Upgrade,
         fixtures::{add_source, follower, two_nodes},
         protocol::PROTOCOL_JOB_SPECS,
     };
@@ -126,6 +140,29 @@ mod tests {
     fn observe(state: &mut State, is_captured: bool, now: &str) -> bool {
         let change = state.observe_ddl_capture("r1", is_captured, now);
         change.map(|it| state.change_spec(it).unwrap()).is_some()
+    }
+
+    #[test]
+    fn a_skipped_conflict_is_reported_until_a_later_verification() {
+        let mut state = state(PROTOCOL_JOB_SPECS);
+        assert!(state.mark_conflict("r1", "1").is_none());
+        let skipping = Follower {
+            on_conflict: ConflictRule::Skip,
+            ..follower("r2")
+        };
+        state.add_follower(skipping).unwrap();
+        let skip = |state: &mut State, now| {
+            let change = state.mark_conflict("r2", now).unwrap();
+            state.change_spec(change).unwrap();
+        };
+        skip(&mut state, "1");
+        let earlier = state.clone();
+        skip(&mut state, "2");
+        assert!(state.mark_verified("r2", &earlier).is_none());
+        assert!(state.unverified_reason("r2").unwrap().ends_with("at 2"));
+        let verified = state.mark_verified("r2", &state).unwrap();
+        state.change_spec(verified).unwrap();
+        assert!(state.unverified_reason("r2").is_none());
     }
 
     #[test]

@@ -197,8 +197,8 @@ pub const POSITION_CHANGED: ErrorCode = ErrorCode {
 pub const UNVERIFIED: ErrorCode = ErrorCode {
     code: "PGC-A19",
     title: "a logical replica may differ from its source",
-    text: "The source's DDL was not captured for a time, `replica skip` has omitted a row change, a restore or failover \
-           of the replica may have undone a recopy or repair, or a publication omitted changes and the replica could not \
+    text: "The source's DDL was not captured for a time, `replica skip` or the conflict policy `skip` has omitted a change, a restore \
+           or failover of the replica may have undone a recopy or repair, or a publication omitted changes and the replica could not \
            be asked to copy those tables again. The replica continues to apply changes. The warning stays until a \
            verification of all tables and the schema finds no difference.",
     next: "run any missing DDL on the replica, then `pgcapture replica verify NAME --repair`; resync the sinks that were dumped from it meanwhile",

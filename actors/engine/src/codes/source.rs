@@ -433,7 +433,7 @@ pub const STALE_CACHE: ErrorCode = ErrorCode {
            it wrote afterwards cannot be corrected. Neither can the rows of another transaction that was open \
            during the change.",
     next: "Send the table's rows again: `pgcapture dump start NAME --table SCHEMA.TABLE`; check replicas with \
-           `pgcapture replica verify NAME`. Enable DDL capture, and commit after such a statement. Any restart of \
+           `pgcapture replica verify NAME`. Commit right after such a statement, and enable DDL capture if it is off. Any restart of \
            the source clears this warning, for example a node restart, or `pgcapture source pause NAME` and \
            `pgcapture source resume NAME`. The warning remains in the node's log output.",
 };

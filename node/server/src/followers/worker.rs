@@ -275,6 +275,22 @@ impl Worker {
         true
     }
 
+    /// Stores a warning if there are more conflicts than the `observed` ones. Returns how many the cluster state covers.
+    async fn observe_conflicts(&self, observed: u64, status: &ApplyStatus) -> u64 {
+        if status.conflict_count == observed {
+            return observed;
+        }
+        // A verification clears the warning only if its text is unchanged, so the time has milliseconds.
+        let (replica, now) = (&self.follower.name, format!("{:.3}", Timestamp::now()));
+        let change = self.consensus.state().borrow().mark_conflict(replica, &now);
+        if let Err(error) = self.sources.change_spec(change).await {
+            let code = error.error_code().code;
+            tracing::warn!(replica, code, %error, "cannot store that a replica has skipped a change");
+            return observed;
+        }
+        status.conflict_count
+    }
+
     fn is_of_upgrade(&self) -> bool {
         let state = self.consensus.state();
         let state = state.borrow();
@@ -326,6 +342,7 @@ impl Worker {
         let mut status = applier.status();
         let mut tracker = StatusTracker::new(&self.follower);
         let (mut committed, mut has_halted, mut state) = (None, false, ApplyState::default());
+        let mut conflicts = 0;
         loop {
             let ended = tokio::select! {
                 ended = applier.join(), if !has_halted => Some(ended),
@@ -337,6 +354,7 @@ impl Worker {
             let mut now = status.borrow().clone();
             now.diagnostic = now.diagnostic.or_else(|| fence_problem.borrow().clone());
             state = now.state;
+            conflicts = self.observe_conflicts(conflicts, &now).await;
             let tail = *self.log.tail().borrow();
             tracker.is_of_upgrade = self.is_of_upgrade();
             self.status.send_replace(tracker.update(&now, tail.last));

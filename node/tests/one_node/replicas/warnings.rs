@@ -55,6 +55,44 @@ async fn an_unlogged_table_a_partition_identity_and_a_disabled_trigger_are_repor
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_skipped_conflict_is_reported_until_it_is_repaired_or_accepted() -> Result<()> {
+    let schema = format!("{T}; CREATE TABLE done (id int PRIMARY KEY)");
+    let pair = Pair::of(&schema, "").await?;
+    pair.follow("--on-conflict skip").await?;
+    let (server, node) = (&pair.harness.server, &pair.harness.node);
+    let conflict = async |id: u32| -> Result<()> {
+        server.sql(&format!("INSERT INTO t VALUES ({id})")).await?;
+        pair.until_applied().await?;
+        pair.replica
+            .sql(&format!("DELETE FROM t WHERE id = {id}"))
+            .await?;
+        server
+            .sql(&format!("UPDATE t SET id = id WHERE id = {id}"))
+            .await?;
+        pair.until_applied().await
+    };
+    for (id, remedy) in [
+        (1, "replica verify r1 --repair"),
+        (2, "replica set r1 --row-check off"),
+    ] {
+        conflict(id).await?;
+        pair.until("following", "a conflicting change was skipped")
+            .await?;
+        node.run(&format!("cluster health # PGC-A19\n{remedy}"))
+            .await?;
+        pair.until_no_warning().await?;
+    }
+    let before = node.until("replica show r1", |_| true).await?;
+    conflict(3).await?;
+    // The node stores the warning before it reports the conflict's count.
+    let is_counted =
+        |it: &serde_json::Value| it["follower"]["conflicts"] != before["follower"]["conflicts"];
+    let shown = node.until("replica show r1", is_counted).await?;
+    assert!(shown["trouble"].is_null(), "{shown}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_source_warns_if_it_starts_without_checking_the_state_of_the_triggers() -> Result<()> {
     let pair = Pair::of(T, "").await?;
     let (server, node) = (&pair.harness.server, &pair.harness.node);
