@@ -134,6 +134,14 @@ struct Permissions {
     secret: Option<Hash>,
 }
 
+impl Permissions {
+    /// Returns whether `streams` names a restriction that a role overrides.
+    fn ignores_streams(&self) -> bool {
+        let is_restricted = !self.streams.is_empty() && self.streams.iter().all(|it| it != "*");
+        is_restricted && self.roles.iter().any(|role| role.covers(Role::Operate))
+    }
+}
+
 impl Grant {
     pub(super) fn covers(&self, needed: Role) -> bool {
         self.permissions
@@ -217,6 +225,12 @@ impl Roles {
         }
         let mut grants = Grants::new();
         for (name, permissions) in wanted {
+            if permissions.ignores_streams() {
+                tracing::warn!(
+                    grant = name,
+                    "`streams` has no effect beside the role operate or node, which may read every stream"
+                );
+            }
             let same = before
                 .get(&name)
                 .filter(|grant| grant.permissions == permissions);
@@ -362,6 +376,25 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn a_list_of_streams_is_ignored_only_beside_a_role_that_reads_everything() {
+        for (roles, streams, is_ignored) in [
+            ("'read', 'operate'", "'shop'", true),
+            ("'node'", "'shop'", true),
+            ("'operate'", "'shop', '*'", false),
+            ("'operate'", "", false),
+            ("'read', 'dump'", "'shop'", false),
+        ] {
+            let text = format!("[certificate.c]\nroles = [{roles}]\nstreams = [{streams}]");
+            let (grants, _) = parse(&text, 0).unwrap();
+            assert_eq!(
+                grants["certificate c"].ignores_streams(),
+                is_ignored,
+                "{text}"
+            );
+        }
+    }
 
     #[test]
     fn only_removed_changed_or_expired_grants_are_revoked() {
