@@ -77,6 +77,54 @@ async fn triggers_of_a_release_are_updated_and_backups_work_on_each_major() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_owner_can_back_up_and_migrate_after_a_revoke_on_every_schema() -> Result<()> {
+    let owned = "CREATE ROLE app; ALTER DATABASE postgres OWNER TO app; \
+         CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t OWNER TO app";
+    let harness = captured_with(owned, "").await?;
+    let server = &harness.server;
+    server
+        .sql("REVOKE ALL ON SCHEMA pgcapture FROM PUBLIC")
+        .await?;
+    let backup = dump_as(server, "app").await?;
+    assert!(backup.is_success(), "{}", backup.stderr);
+    server
+        .sql("SET ROLE app; ALTER TABLE t ADD late int; RESET ROLE")
+        .await?;
+    let latest = "SELECT query FROM pgcapture.ddl_logs ORDER BY id DESC LIMIT 1";
+    assert_eq!(server.value(latest).await?, "ALTER TABLE t ADD late int");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn triggers_that_were_installed_later_are_removed_with_the_source() -> Result<()> {
+    let harness = captured_with("CREATE TABLE t (id int PRIMARY KEY)", "--ddl off").await?;
+    let left =
+        "SELECT concat(to_regnamespace('pgcapture'), (SELECT count(*) FROM pg_event_trigger))";
+    harness.node.run("source ddl install shop").await?;
+    assert_ne!(harness.server.value(left).await?, "0");
+    harness.node.run("source rm shop --yes").await?;
+    assert_eq!(harness.server.value(left).await?, "0");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partitioned_table_that_is_dropped_before_the_node_publishes_it_is_reported() -> Result<()>
+{
+    let harness = captured_with("CREATE TABLE t (id int PRIMARY KEY)", "").await?;
+    let short_lived = "CREATE TABLE brief (id int) PARTITION BY RANGE (id); CREATE TABLE brief_1 PARTITION OF brief DEFAULT; \
+         ALTER TABLE brief ADD PRIMARY KEY (id); INSERT INTO brief VALUES (1); DROP TABLE brief; INSERT INTO t VALUES (2)";
+    harness.server.sql(short_lived).await?;
+    let tail = harness.node.run("tail shop --from earliest -n 1").await?;
+    assert!(
+        tail.stderr
+            .contains("is missing rows or values that public.brief"),
+        "{}",
+        tail.stderr
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_table_stays_writable_without_its_key_on_each_major() -> Result<()> {
     let tables = "CREATE TYPE kind AS ENUM ('a'); CREATE TABLE t (id int PRIMARY KEY, v int); \
          CREATE TABLE typed (id kind PRIMARY KEY, v int); \

@@ -38,6 +38,11 @@ BEGIN
                 format('pgcapture has revoked %s %s from %s, because that role could otherwise act as %I',
                     excess.privilege, excess.objects, excess.role_name, current_user),
                 'Leave the schema pgcapture out of grants on all schemas.'::text);
+        ELSE
+            PERFORM pgcapture.notify_client('WARNING'::text,
+                format('pgcapture could not revoke %s %s from %s, so that role can act as %I',
+                    excess.privilege, excess.objects, excess.role_name, current_user),
+                'Revoke that privilege.'::text);
         END IF;
     END LOOP;
 END
@@ -311,7 +316,8 @@ END
 $do$;
 
 REVOKE ALL ON ALL FUNCTIONS IN SCHEMA pgcapture FROM public;
-GRANT USAGE ON SCHEMA pgcapture TO public;
+-- The owner's pg_dump must still work after a script has revoked PUBLIC's privileges on every schema.
+GRANT USAGE ON SCHEMA pgcapture TO public, pg_database_owner;
 GRANT EXECUTE ON FUNCTION pgcapture.set_patterns(text, jsonb) TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.take_over(text, jsonb) TO public;
 GRANT EXECUTE ON FUNCTION pgcapture.recover_state() TO public;

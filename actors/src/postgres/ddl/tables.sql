@@ -173,7 +173,7 @@ DECLARE
     wanting record;
     is_added boolean;
 BEGIN
-    FOR wanting IN SELECT pubname, p.oid, relreplident::text AS setting,
+    FOR wanting IN SELECT pubname, p.oid, relreplident::text AS setting, relkind = 'p' AND relhassubclass AS has_partitions,
             relkind = 'p' AND (relhassubclass OR relreplident <> 'd')
                 OR relispartition AND pgcapture.awaits_ancestor(id, p.oid) AS is_for_node
         FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace, pg_publication p
@@ -183,10 +183,12 @@ BEGIN
         AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = ANY (above) AND pgcapture.main_publication(prpubid) = p.oid)
     LOOP
         is_added := false;
-        IF pgcapture.make_acceptable(id, wanting.setting, wanting.oid) AND NOT wanting.is_for_node THEN
-            is_added := pgcapture.add_table(id, wanting.oid);
+        IF pgcapture.make_acceptable(id, wanting.setting, wanting.oid) THEN
+            IF NOT wanting.is_for_node THEN
+                is_added := pgcapture.add_table(id, wanting.oid);
+            END IF;
             -- The table may be dropped again before the node adds it.
-            IF NOT is_added AND pgcapture.is_new_table(id) THEN
+            IF NOT is_added AND (wanting.has_partitions OR NOT wanting.is_for_node) AND pgcapture.is_new_table(id) THEN
                 PERFORM pgcapture.tell_of_table('table_stale', id, wanting.pubname::text);
             END IF;
         END IF;

@@ -11,7 +11,8 @@ use pgcapture_actors::{
         Connection, PgError, Replication,
         catalog::pglogical::{mirror, release_ddl_sql, selection_of_slot},
         ddl::{
-            DdlCapture, DdlRecorder, INSTALL, REMOVE, change_ddl_capture, ddl_capture, publish_ddl,
+            DdlCapture, DdlRecorder, INSTALL, REMOVE, change_ddl_capture, ddl_capture,
+            install_with_source, publish_ddl,
         },
         quote_ident,
     },
@@ -89,7 +90,7 @@ impl Sources {
             self.set_ddl_required(name, false).await?;
         }
         let mut transactions = match captured {
-            true => vec![installing(now, &source.publication)],
+            true => vec![installing(now, &source.publication, dry_run)],
             false => removing(now, &source)?,
         };
         transactions.retain(|statements| !statements.is_empty());
@@ -153,10 +154,15 @@ impl Sources {
     }
 }
 
-fn installing(now: DdlCapture, publication: &str) -> Vec<String> {
+/// Returns the statements that install or repair DDL capture. A new installation is removed with the last source, unless an
+/// administrator runs the printed statements, because the source's role may be unable to remove that one.
+fn installing(now: DdlCapture, publication: &str, is_printed: bool) -> Vec<String> {
     let mut sql = Vec::new();
     if now.recorder != DdlRecorder::Extension {
-        sql.push(INSTALL.clone());
+        sql.push(match is_printed || now.has_functions {
+            true => INSTALL.clone(),
+            false => install_with_source(),
+        });
     }
     if !now.is_published {
         sql.push(publish_ddl(publication));

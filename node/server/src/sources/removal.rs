@@ -68,8 +68,8 @@ impl Sources {
             actions.push(format!("stop the agent of source {name}"));
             actions.extend(database_actions(&source, keep_slot));
             if !keep_slot {
-                let what = "drop the event triggers that record DDL, if they were installed with a source \
-                            and no other source uses them";
+                let what = "drop the event triggers that record DDL, unless another source uses them or an \
+                            administrator installed them";
                 actions.push(what.to_owned());
             }
         }
