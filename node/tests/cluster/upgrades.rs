@@ -54,6 +54,29 @@ async fn a_cutover_survives_a_node_failure_and_a_lagging_consumer() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_owner_that_dies_right_after_the_decision_causes_no_gap() -> Result<()> {
+    let (mut cluster, owner, other) = captured("").await?;
+    let new = Server::setup().newer().start().await?;
+    let start = format!("upgrade start shop --to {}", new.url("postgres"));
+    cluster.node(other).run(&start).await?;
+    let offline = cluster.node(other).join("shop/away", &[]).await?;
+    offline.close().await?;
+    cluster.server.sql("INSERT INTO t VALUES (1)").await?;
+
+    let cutover = cluster
+        .node(other)
+        .start("upgrade cutover shop --max-downtime 60s")?;
+    cutover.until_output("change places").await?;
+    cluster.nodes[owner].kill().await?;
+    cutover.until_output("cutover, done").await?;
+    new.sql("INSERT INTO t VALUES (2)").await?;
+    cluster.nodes[owner].start_again().await?;
+    let mut offline = cluster.node(other).capture("shop/away", &[]).await?;
+    take_in_order(&mut offline, 1, 2).await?;
+    cluster.server.until("SELECT count(*) FROM t", "2").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_owner_that_cannot_lift_the_fence_is_unhealthy_and_hands_the_source_over() -> Result<()>
 {
     let (cluster, owner, other) = captured("").await?;

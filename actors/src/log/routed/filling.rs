@@ -23,7 +23,7 @@ use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use pgcapture_engine::{
     checkpoint::Checkpoint,
-    cluster::MissingRange,
+    cluster::{CutoverPoint, MissingRange},
     delivery::ledger::before,
     log::batch::{Batch, MalformedBatch},
 };
@@ -52,6 +52,9 @@ pub trait Holders: std::fmt::Debug + Send + Sync {
         after: Checkpoint,
         last: Checkpoint,
     ) -> Option<MissingRange>;
+
+    /// Returns the point of the source's latest switchover.
+    fn cutover_point(&self) -> Option<CutoverPoint>;
 
     /// Returns the change logs of all cluster nodes, in their current state.
     async fn logs(&self) -> Vec<NodeLog>;
@@ -134,24 +137,55 @@ impl RangePart {
 
     /// Returns whether this part extends to the end of `missing_range` with nothing missing. Call only after
     /// `next` has returned `None`.
-    fn is_complete(&self, missing_range: &MissingRange) -> bool {
-        let reaches = self.log.tail().borrow().resume_lsn >= missing_range.end();
+    fn is_complete(&self, holders: &dyn Holders, missing_range: &MissingRange) -> bool {
+        let resume_lsn = self.log.tail().borrow().resume_lsn;
+        // A node that has stopped right after a switchover has not yet moved its change log to the next database.
+        let point = holders
+            .cutover_point()
+            .filter(|it| it.is_next_for(resume_lsn));
+        let reaches = point.map_or(resume_lsn, |it| it.to) >= missing_range.end();
         !self.has_missing_range && (self.is_past || reaches)
     }
 }
 
-/// Searches all nodes for the entries that follow `after` within a missing range.
-async fn search_nodes(
+/// Searches for the entries that follow `after` within a missing range, and reports them as lost if no node has them.
+async fn search(
     holders: Arc<dyn Holders>,
-    after: Checkpoint,
+    mut after: Checkpoint,
     missing_range: MissingRange,
     memory: Option<MemoryBudget>,
 ) -> Result<SearchResult, LogError> {
+    let (holders, memory) = (&*holders, memory.as_ref());
+    loop {
+        match search_nodes(holders, after, &missing_range, memory).await? {
+            SearchResult::NotFound => {}
+            found => return Ok(found),
+        }
+        // An earlier owner may have the entries behind a missing range of its own, in which no entry is left.
+        let inner = holders.first_missing_range(None, after, missing_range.until);
+        let Some(inner) = inner.filter(|it| it.until < missing_range.until) else {
+            break;
+        };
+        match search_nodes(holders, after, &inner, memory).await? {
+            SearchResult::Complete => after = inner.until,
+            SearchResult::Part(..) | SearchResult::NotFound => break,
+        }
+    }
+    holders.report_lost(after, &missing_range).await;
+    Ok(SearchResult::NotFound)
+}
+
+/// Searches all nodes for the entries that directly follow `after` within a missing range.
+async fn search_nodes(
+    holders: &dyn Holders,
+    after: Checkpoint,
+    missing_range: &MissingRange,
+    memory: Option<&MemoryBudget>,
+) -> Result<SearchResult, LogError> {
     let mut unavailable = None;
     for NodeLog { node, log } in holders.logs().await {
-        let own = holders.first_missing_range(Some(node), after, missing_range.until);
         let found = match log {
-            Ok(log) => open(log, own, after, &missing_range, memory.as_ref()).await,
+            Ok(log) => open(holders, node, log, after, missing_range, memory).await,
             Err(error) => Err(error),
         };
         match found {
@@ -160,20 +194,18 @@ async fn search_nodes(
             Err(error) => unavailable = Some(error),
         }
     }
-    if let Some(error) = unavailable {
-        return Err(error);
-    }
-    holders.report_lost(after, &missing_range).await;
-    Ok(SearchResult::NotFound)
+    unavailable.map_or(Ok(SearchResult::NotFound), Err)
 }
 
 async fn open(
+    holders: &dyn Holders,
+    node: u64,
     log: Arc<dyn ChangeLog>,
-    own: Option<MissingRange>,
     after: Checkpoint,
     missing_range: &MissingRange,
     memory: Option<&MemoryBudget>,
 ) -> Result<SearchResult, LogError> {
+    let own = holders.first_missing_range(Some(node), after, missing_range.until);
     let reader = match memory {
         Some(memory) => {
             log.open_throttled_reader(Start::After(after), memory)
@@ -190,7 +222,7 @@ async fn open(
     };
     Ok(match stretch.next().await? {
         Some(batch) => SearchResult::Part(stretch, batch),
-        None if stretch.is_complete(missing_range) => SearchResult::Complete,
+        None if stretch.is_complete(holders, missing_range) => SearchResult::Complete,
         None => SearchResult::NotFound,
     })
 }
@@ -263,7 +295,7 @@ impl FillingReader {
 
     fn start_search(&self, missing_range: &MissingRange) -> Step {
         let after = self.position.unwrap_or_default();
-        Step::Searching(Box::pin(search_nodes(
+        Step::Searching(Box::pin(search(
             Arc::clone(&self.holders),
             after,
             missing_range.clone(),
@@ -295,7 +327,9 @@ impl FillingReader {
                 }
                 Step::Reading(stretch) => match stretch.next().await {
                     Ok(Some(batch)) => return Ok(Some(self.returned(batch))),
-                    Ok(None) if stretch.is_complete(&missing_range) => Some(SearchResult::Complete),
+                    Ok(None) if stretch.is_complete(&*self.holders, &missing_range) => {
+                        Some(SearchResult::Complete)
+                    }
                     // Search again: another node may have more, or this node may once it is
                     // reachable again.
                     Ok(None) | Err(_) => None,

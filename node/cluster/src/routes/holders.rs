@@ -20,7 +20,7 @@ use pgcapture_actors::{
 };
 use pgcapture_engine::{
     checkpoint::Checkpoint,
-    cluster::{Command, Gap, MissingRange, Node},
+    cluster::{Command, CutoverPoint, Gap, MissingRange, Node},
     codes::source as codes,
 };
 use pgcapture_proto::peer::v1::LogName;
@@ -83,6 +83,11 @@ impl Holders for SourceHolders {
         state
             .first_missing_range(&self.source, node, after, last)
             .cloned()
+    }
+
+    fn cutover_point(&self) -> Option<CutoverPoint> {
+        let state = self.context.state.borrow();
+        state.sources.get(&self.source)?.cutover_point
     }
 
     async fn logs(&self) -> Vec<NodeLog> {

@@ -8,7 +8,7 @@ use pgcapture_engine::{
     checkpoint::Checkpoint,
     cluster::Command,
     formats,
-    log::batch::{BatchBuilder, EntryKind},
+    log::batch::{Batch, BatchBuilder, EntryKind},
     slot::confirm::Origin,
 };
 use pgcapture_harness::TIMEOUT;
@@ -29,17 +29,34 @@ fn last_of(number: u64) -> Checkpoint {
     Checkpoint::new(commit_lsn(number), ROWS + 1)
 }
 
-/// `b` takes the source over from `a`, which has transactions 1 to `slot + 1`. The change log of
-/// `b` starts after transaction 3, lacks those before `slot`, and has the rest up to 12.
-async fn taken_over(slot: u64, reason: Option<&str>) -> (Cluster, Box<dyn LogWriter>) {
+async fn three_nodes() -> Cluster {
     let cluster = Cluster::start(&["a", "b", "c"]).await;
     for to in 2..=formats::PROTOCOL {
         let nodes = [1, 2, 3].into();
         cluster.apply(Command::RaiseProtocol { to, nodes });
     }
+    cluster
+}
+
+/// `b` takes the source over from `a`, which has transactions 1 to `slot + 1`. The change log of
+/// `b` starts after transaction 3, lacks those before `slot`, and has the rest up to 12.
+async fn taken_over(slot: u64, reason: Option<&str>) -> (Cluster, Box<dyn LogWriter>) {
+    let cluster = three_nodes().await;
     let mut writer = cluster.writer("a").await;
     append_all(&mut writer, 1..=slot + 1, ROWS).await;
-    cluster.assign("b");
+    let mut writer = take_over(&cluster, "b", slot, reason).await;
+    append_all(&mut writer, slot..=12, ROWS).await;
+    (cluster, writer)
+}
+
+/// Gives `node` the source, with a change log that starts after transaction 3 and lacks those before `slot`.
+async fn take_over(
+    cluster: &Cluster,
+    node: &str,
+    slot: u64,
+    reason: Option<&str>,
+) -> Box<dyn LogWriter> {
+    cluster.assign(node);
     let gap = Checkpoint::new(pgcapture_engine::lsn::Lsn(commit_lsn(slot).0 - 1), u32::MAX);
     cluster.apply(Command::RecordMissingRange {
         name: SOURCE.to_owned(),
@@ -47,7 +64,7 @@ async fn taken_over(slot: u64, reason: Option<&str>) -> (Cluster, Box<dyn LogWri
         until: gap,
         reason: reason.map(str::to_owned),
     });
-    let mut writer = cluster.writer("b").await;
+    let mut writer = cluster.writer(node).await;
     let origin = Origin {
         previous: Some(last_of(3)),
         resume_lsn: commit_lsn(3),
@@ -60,8 +77,8 @@ async fn taken_over(slot: u64, reason: Option<&str>) -> (Cluster, Box<dyn LogWri
     builder.push(gap, EntryKind::Gap, &message.encode_to_vec());
     let gap = builder.finish(commit_lsn(slot), commit_time(3));
     writer.append(gap).await.unwrap();
-    append_all(&mut writer, slot..=12, ROWS).await;
-    (cluster, writer)
+    writer.flush().await.unwrap();
+    writer
 }
 
 async fn reader(cluster: &Cluster, after: u64) -> Box<dyn LogReader> {
@@ -102,6 +119,24 @@ async fn a_missing_range_is_fetched_from_the_node_that_has_it() {
     let mut writer = cluster.writer("a").await;
     append_all(&mut writer, 10..=14, ROWS).await;
     let wanted = checkpoints(4..=14, ROWS);
+    let mut slow = reader(&cluster, 3).await;
+    assert_eq!(read(&mut slow, wanted.len()).await, wanted);
+}
+
+#[tokio::test]
+async fn a_missing_range_is_fetched_from_two_earlier_owners_that_do_not_overlap() {
+    let cluster = three_nodes().await;
+    let mut writer = cluster.writer("a").await;
+    append_all(&mut writer, 1..=5, ROWS).await;
+    let idle = Batch::progress(commit_lsn(6), commit_time(5));
+    writer.append(idle).await.unwrap();
+    writer.flush().await.unwrap();
+    let mut writer = take_over(&cluster, "b", 6, Some("wal_guard")).await;
+    append_all(&mut writer, 6..=9, ROWS).await;
+    let mut writer = take_over(&cluster, "c", 9, Some("wal_guard")).await;
+    append_all(&mut writer, 9..=12, ROWS).await;
+    let _routed = cluster.node("c").routes.log(SOURCE);
+    let wanted = checkpoints(4..=12, ROWS);
     let mut slow = reader(&cluster, 3).await;
     assert_eq!(read(&mut slow, wanted.len()).await, wanted);
 }
