@@ -309,10 +309,7 @@ impl Worker {
         })
     }
 
-    /// Applies changes from the change log.
-    async fn follow(&self) -> Result<Infallible, Diagnostic> {
-        let subscription = self.subscription()?;
-        let mut rewinds = RewindWatch::new(self.committed_position(&subscription).await?);
+    fn apply_options(&self) -> Result<ApplyOptions, Diagnostic> {
         let mut log: Arc<dyn ChangeLog> = self.gate.wrap(Arc::<RoutedLog>::clone(&self.log));
         if !self.follower.tables.is_empty() {
             log = selected(log, patterns(&self.follower));
@@ -325,6 +322,14 @@ impl Worker {
         options.tables = patterns(&self.follower);
         options.has_owners = self.follower.is_whole;
         options.upstream = Some(self.upstream()?);
+        Ok(options)
+    }
+
+    /// Applies changes from the change log.
+    async fn follow(&self) -> Result<Infallible, Diagnostic> {
+        let subscription = self.subscription()?;
+        let mut rewinds = RewindWatch::new(self.committed_position(&subscription).await?);
+        let options = self.apply_options()?;
         let name = &self.follower.name;
         let sequences =
             self.upstream()?
