@@ -55,8 +55,8 @@ pub use self::{
         try_replication,
     },
     slots::{
-        SlotHolder, SlotState, drop_slot, slot, slot_holder, slot_holders, slot_in_use_error,
-        slots, terminate_holder, terminate_walsender,
+        SlotHolder, SlotState, drop_slot, has_any_slot, slot, slot_holder, slot_holders,
+        slot_in_use_error, slots, terminate_holder, terminate_walsender,
     },
     spares::{create_spares_sql, drop_publication_sql, publication_tables},
     standbys::{Standbys, safe_on_standbys, standbys, wake_standbys},

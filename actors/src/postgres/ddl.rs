@@ -398,6 +398,23 @@ pub fn publish_ddl(publication: &str) -> String {
     )
 }
 
+/// Removes the DDL table from a publication, if the publication lists it and the role may alter the publication.
+pub async fn unpublish_ddl(connection: &mut Connection, publication: &str) -> Result<(), PgError> {
+    let is_listed = format!(
+        "SELECT EXISTS (SELECT FROM pg_publication p JOIN pg_publication_rel ON prpubid = p.oid \
+         WHERE pubname = $1::name AND prrelid = {TABLE} AND pg_has_role(pubowner, 'USAGE'))"
+    );
+    if !connection
+        .query_value::<bool>(&is_listed, &[&publication])
+        .await?
+    {
+        return Ok(());
+    }
+    let name = quote_ident(publication);
+    let sql = format!("ALTER PUBLICATION {name} DROP TABLE ONLY pgcapture.ddl_logs");
+    change_ddl_capture(connection, &sql).await
+}
+
 /// Replaces the event triggers of an earlier release. The lock timeout is short, because the
 /// application's DDL queues behind this update.
 ///

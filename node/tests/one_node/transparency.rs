@@ -96,13 +96,22 @@ async fn the_owner_can_back_up_and_migrate_after_a_revoke_on_every_schema() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn triggers_that_were_installed_later_are_removed_with_the_source() -> Result<()> {
-    let harness = captured_with("CREATE TABLE t (id int PRIMARY KEY)", "--ddl off").await?;
+async fn triggers_that_were_installed_later_are_removed_with_the_last_source() -> Result<()> {
+    let publications = "CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION first FOR TABLE t; CREATE PUBLICATION second FOR TABLE t";
+    let harness = with_tables(publications).await?;
     let left =
         "SELECT concat(to_regnamespace('pgcapture'), (SELECT count(*) FROM pg_event_trigger))";
-    harness.node.run("source ddl install shop").await?;
-    assert_ne!(harness.server.value(left).await?, "0");
-    harness.node.run("source rm shop --yes").await?;
+    let sources = [("a", "first"), ("b", "second"), ("c", "second")];
+    for (name, publication) in sources {
+        let add = format!(
+            "source add {name} --url $URL --publication {publication} --ddl off\nsource ddl install {name}"
+        );
+        harness.node.run(&add).await?;
+    }
+    for (name, _) in sources {
+        assert_ne!(harness.server.value(left).await?, "0", "{name}");
+        harness.node.run(&format!("source rm {name} --yes")).await?;
+    }
     assert_eq!(harness.server.value(left).await?, "0");
     Ok(())
 }

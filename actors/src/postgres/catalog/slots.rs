@@ -117,6 +117,13 @@ pub async fn slot(connection: &mut Connection, name: &str) -> Result<Option<Slot
     row.as_ref().map(state).transpose()
 }
 
+/// Returns whether one of the named slots belongs to the connection's database.
+pub async fn has_any_slot(connection: &mut Connection, names: &[String]) -> Result<bool, PgError> {
+    let sql = "SELECT EXISTS (SELECT FROM pg_replication_slots \
+         WHERE database = current_database() AND slot_name::text = ANY ($1))";
+    connection.query_value(sql, &[&names]).await
+}
+
 /// Returns all slots of the server.
 pub async fn slots(connection: &mut Connection) -> Result<Vec<SlotState>, PgError> {
     let sql = query(connection.server_version(), "true");

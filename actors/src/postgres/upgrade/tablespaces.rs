@@ -6,8 +6,9 @@ use crate::postgres::PgError;
 const NAMES: &str = "SELECT spcname::text FROM pg_tablespace";
 
 /// Selects the statements that give the tablespaces in `$1` their options, and let the same roles create objects in them.
-const STATEMENTS: &str = "SELECT format('GRANT CREATE ON TABLESPACE %I TO %s;', spcname, \
-       CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END) \
+const STATEMENTS: &str = "SELECT format('GRANT CREATE ON TABLESPACE %I TO %s%s;', spcname, \
+       CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END, \
+       CASE WHEN is_grantable OR grantee = spcowner THEN ' WITH GRANT OPTION' END) \
      FROM pg_tablespace, aclexplode(coalesce(spcacl, acldefault('t', spcowner))) \
      WHERE spcname::text = ANY ($1) AND grantee NOT IN (SELECT oid FROM pg_roles WHERE rolsuper) \
      UNION SELECT format('ALTER TABLESPACE %I SET (%s);', spcname, setting) FROM pg_tablespace, unnest(spcoptions) setting \

@@ -5,7 +5,7 @@ use std::time::Duration;
 use pgcapture_actors::postgres::{
     Config, Connection, PgError, Replication,
     catalog::{self, drop_slot, pglogical::drop_set},
-    ddl::{REMOVE, change_ddl_capture, ddl_capture},
+    ddl::{REMOVE, change_ddl_capture, ddl_capture, unpublish_ddl},
     ddl_preflight::lock_holder,
     lock_waits::execute_yielding,
 };
@@ -173,6 +173,19 @@ pub(super) async fn drop_objects(
     }
     if let Some(publication) = made.ddl_capture {
         remove_unused_ddl_capture(&mut connection, publication).await?;
+    }
+    Ok(())
+}
+
+/// Takes the DDL table out of a publication that outlives its source, so that it does not count as a user of DDL capture.
+pub(super) async fn release_ddl_capture(
+    config: &Config,
+    publication: &str,
+) -> Result<(), SourceError> {
+    let mut connection = Connection::connect(config, Replication::Off).await?;
+    let ddl = ddl_capture(&mut connection, publication).await?;
+    if ddl.is_installed_with_source && ddl.is_shared {
+        unpublish_ddl(&mut connection, publication).await?;
     }
     Ok(())
 }

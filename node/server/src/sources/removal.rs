@@ -4,7 +4,7 @@
 //! the remaining objects and the ways to proceed. A slot that another installation has taken over
 //! is left to that installation.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use pgcapture_actors::{
     causes::with_causes,
@@ -115,8 +115,28 @@ impl Sources {
                 return Err(not_dropped(&error, &source));
             }
         };
-        drop_remaining_objects(&config, &source).await?;
+        if source.owns_publication || !in_time(self.shares_publication(&config, &source)).await? {
+            drop_remaining_objects(&config, &source).await?;
+        }
         Ok(source)
+    }
+
+    /// Returns whether another source reads the same publication of the same database, and so still needs its DDL capture.
+    async fn shares_publication(
+        &self,
+        config: &Config,
+        source: &Source,
+    ) -> Result<bool, SourceError> {
+        let state = Arc::clone(&self.consensus.state().borrow());
+        let sources = state.sources.values();
+        let others =
+            sources.filter(|it| it.name != source.name && it.publication == source.publication);
+        let slots: Vec<String> = others.map(|it| it.slot.clone()).collect();
+        if slots.is_empty() {
+            return Ok(false);
+        }
+        let mut connection = Connection::connect(config, Replication::Off).await?;
+        Ok(catalog::has_any_slot(&mut connection, &slots).await?)
     }
 
     /// Drops the slot if the whole removal is likely to succeed. Returns the connection settings.
@@ -216,7 +236,12 @@ async fn drop_remaining_objects(config: &Config, source: &Source) -> Result<(), 
         ddl_capture: Some(&source.publication),
         ..CreatedObjects::default()
     };
-    let dropping = Box::pin(objects::drop_objects(config, &ddl_capture));
+    let dropping = Box::pin(async {
+        if !source.owns_publication {
+            objects::release_ddl_capture(config, &source.publication).await?;
+        }
+        objects::drop_objects(config, &ddl_capture).await
+    });
     let cause = match timeout(DDL_DROP_TIMEOUT, dropping).await {
         Ok(Ok(())) => return Ok(()),
         Ok(Err(error)) => with_causes(&error),
@@ -228,7 +253,7 @@ async fn drop_remaining_objects(config: &Config, source: &Source) -> Result<(), 
     Err(ddl_capture_remains(&cause, source))
 }
 
-async fn in_time(step: impl Future<Output = Result<(), SourceError>>) -> Result<(), SourceError> {
+async fn in_time<T>(step: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
     let result = timeout(DROP_TIMEOUT, Box::pin(step)).await;
     result.map_err(|_| SourceError::Postgres {
         error_code: &codes::UNREACHABLE,

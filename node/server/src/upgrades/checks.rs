@@ -186,7 +186,9 @@ async fn check_tablespaces(
         let text = format!("the other server's tablespaces lack {count} grant(s) or option(s)");
         let shown = statements.iter().take(TABLESPACE_STATEMENTS_MAX);
         let shown = Vec::from_iter(shown.map(String::as_str)).join(" ");
-        let next = format!("on the other server, run: BEGIN READ WRITE; {shown} COMMIT;");
+        let next = format!(
+            "when the other server has the roles, run there: BEGIN READ WRITE; {shown} COMMIT;"
+        );
         plan.checks.push(warning(text).next(next));
     }
     Ok(())
