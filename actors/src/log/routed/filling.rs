@@ -157,9 +157,9 @@ async fn search(
 ) -> Result<SearchResult, LogError> {
     let (holders, memory) = (&*holders, memory.as_ref());
     loop {
-        match search_nodes(holders, after, &missing_range, memory).await? {
-            SearchResult::NotFound => {}
-            found => return Ok(found),
+        let found = search_nodes(holders, after, &missing_range, memory).await?;
+        if !matches!(found, SearchResult::NotFound) {
+            return Ok(found);
         }
         // An earlier owner may have the entries behind a missing range of its own, in which no entry is left.
         let inner = holders.first_missing_range(None, after, missing_range.until);
