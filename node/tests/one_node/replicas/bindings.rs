@@ -1,6 +1,6 @@
 //! A replica does not bind a statement's names to objects that a concurrent transaction has created since the statement ran.
 
-use pgcapture_harness::Result;
+use pgcapture_harness::{Result, skip};
 
 use super::pair::Pair;
 
@@ -107,9 +107,13 @@ async fn a_newer_schema_does_not_join_the_search_path() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_newer_function_does_not_replace_one_that_the_replica_lacks() -> Result<()> {
+async fn a_newer_function_does_not_replace_one_that_the_replica_lacks_on_each_major() -> Result<()>
+{
     for change in ["RENAME TO old", "SET SCHEMA app"] {
         let pair = Pair::of(SCHEMA, "").await?;
+        if pair.locks_used_objects().await? {
+            return skip("in this minor version, the function's change waits for the statement");
+        }
         pair.follow("").await?;
         let source = &pair.harness.server;
         let slow = source.session("postgres").await?;

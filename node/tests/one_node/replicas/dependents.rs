@@ -140,16 +140,23 @@ async fn a_type_changes_while_an_open_migration_has_started_to_use_it_on_each_ma
     let schema = "CREATE TYPE state AS ENUM ('open'); CREATE TYPE address AS (zip int, street text); \
          CREATE TABLE users (id int PRIMARY KEY); INSERT INTO users VALUES (1)";
     let pair = Pair::of(schema, "").await?;
+    let composite_waits = pair.locks_used_objects().await?;
     pair.follow("--whole-schema").await?;
     let source = &pair.harness.server;
     let migration = source.session("postgres").await?;
     let first = "BEGIN; CREATE TABLE orders (id int PRIMARY KEY, states state[]); INSERT INTO orders VALUES (1, '{open}'); \
          ALTER TABLE users ADD home address; UPDATE users SET home = ROW(1, 'Main Street')";
     migration.sql(first).await?;
-    let second = "ALTER TYPE state RENAME VALUE 'open' TO 'legacy'; ALTER TYPE state ADD VALUE 'open'; \
-         ALTER TYPE address DROP ATTRIBUTE street, ADD ATTRIBUTE country text";
-    source.sql(second).await?;
-    migration.sql("COMMIT").await?;
+    let labels =
+        "ALTER TYPE state RENAME VALUE 'open' TO 'legacy'; ALTER TYPE state ADD VALUE 'open'";
+    let attributes = "ALTER TYPE address DROP ATTRIBUTE street, ADD ATTRIBUTE country text";
+    if composite_waits {
+        source.sql(labels).await?;
+        migration.sql(&format!("COMMIT; {attributes}")).await?;
+    } else {
+        source.sql(&format!("{labels}; {attributes}")).await?;
+        migration.sql("COMMIT").await?;
+    }
     pair.replica
         .until("SELECT to_regclass('orders') IS NOT NULL", "t")
         .await?;

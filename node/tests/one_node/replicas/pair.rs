@@ -85,6 +85,22 @@ impl Pair {
         status.await.map(drop)
     }
 
+    /// Returns whether a statement locks the objects that it uses, as in PostgreSQL 15.20. Most changes of these objects wait
+    /// for that lock, so they cannot overtake the statement. Call this before [`Self::follow`].
+    pub(super) async fn locks_used_objects(&self) -> Result<bool> {
+        let session = self.replica.session("postgres").await?;
+        session
+            .sql("CREATE FUNCTION probe() RETURNS int RETURN 1")
+            .await?;
+        session
+            .sql("BEGIN; CREATE TABLE probe (id int DEFAULT probe())")
+            .await?;
+        let locks = "SELECT count(*) FROM pg_locks WHERE classid = 'pg_proc'::regclass";
+        let locks = session.value(locks).await?;
+        session.sql("ROLLBACK; DROP FUNCTION probe").await?;
+        Ok(locks != "0")
+    }
+
     pub(super) async fn until_no_warning(&self) -> Result<()> {
         let shown = self.harness.node.until("replica show r1", |it| {
             it["state"] == "following" && it["trouble"].is_null()

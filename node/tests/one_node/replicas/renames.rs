@@ -1,6 +1,6 @@
 //! A replica replays a statement with the names that it had on the source, although a concurrent rename committed first.
 
-use pgcapture_harness::{Result, Server, skip};
+use pgcapture_harness::{Result, skip};
 
 use super::pair::Pair;
 
@@ -8,22 +8,6 @@ const TYPES: &str = "CREATE TABLE done (id int PRIMARY KEY); CREATE TYPE a AS EN
 const SWAP: &str = "ALTER TYPE a RENAME TO old; ALTER TYPE b RENAME TO a";
 /// Fails a rename that waits for the transaction that it is meant to overtake.
 const NEVER_HANG: &str = "SET LOCAL lock_timeout = '1min'";
-
-/// Returns whether a statement locks the objects that it uses, as in PostgreSQL 15.20 and 18.6. Most renames wait for that lock,
-/// so only those of types and indexes can overtake the statement.
-async fn locks_used_objects(server: &Server) -> Result<bool> {
-    let session = server.session("postgres").await?;
-    session
-        .sql("CREATE FUNCTION probe() RETURNS int RETURN 1")
-        .await?;
-    session
-        .sql("BEGIN; CREATE TABLE probe (id int DEFAULT probe())")
-        .await?;
-    let locks = "SELECT count(*) FROM pg_locks WHERE classid = 'pg_proc'::regclass";
-    let locks = server.value(locks).await?;
-    session.sql("ROLLBACK; DROP FUNCTION probe").await?;
-    Ok(locks != "0")
-}
 
 /// Runs each statement in a transaction that commits after its renames, and then compares the schemas.
 async fn overtake(pair: &Pair, races: &[(&str, &str)]) -> Result<()> {
@@ -91,7 +75,7 @@ async fn ddl_is_replayed_after_a_rename_of_an_object_that_it_has_not_locked_on_e
          CREATE FUNCTION f(e) RETURNS int RETURN 1; CREATE SEQUENCE q; CREATE TABLE pair (id int); \
          CREATE TEXT SEARCH CONFIGURATION words (COPY = simple)";
     let pair = Pair::of(schema, "").await?;
-    if locks_used_objects(&pair.replica).await? {
+    if pair.locks_used_objects().await? {
         return skip("in this minor version, these renames wait for the statement");
     }
     let races = [
@@ -128,7 +112,7 @@ async fn ddl_is_replayed_after_a_move_that_has_overtaken_it_on_each_major() -> R
              CREATE TABLE numbered (id int PRIMARY KEY DEFAULT f(1), a a); CREATE SEQUENCE q OWNED BY numbered.id"
         );
         let pair = Pair::of(&schema, "").await?;
-        let others_wait = locks_used_objects(&pair.replica).await?;
+        let others_wait = pair.locks_used_objects().await?;
         pair.follow(options).await?;
         let source = &pair.harness.server;
         let slow = source.session("postgres").await?;
