@@ -116,15 +116,14 @@ async fn the_plan_names_the_privileges_that_an_owner_has_revoked_from_itself() -
 async fn no_role_is_copied_if_the_copy_would_still_lack_a_membership() -> Result<()> {
     let creator = "ALTER ROLE keeper CREATEROLE";
     let schema =
-        format!("{creator}; CREATE ROLE stranger; CREATE SCHEMA empty AUTHORIZATION stranger");
+        format!("{creator}; CREATE ROLE reporting; CREATE SCHEMA empty AUTHORIZATION reporting");
     let Some((harness, new)) = managed(&schema).await? else {
         return Ok(());
     };
     new.sql(creator).await?;
-    let start =
-        "upgrade start shop --to $NEW --copy-roles # 3: a member of stranger … nothing was changed";
+    let start = "upgrade start shop --to $NEW --copy-roles # 3: a member of reporting … nothing was changed";
     harness.node.run(start).await?;
-    assert_eq!(new.value("SELECT to_regrole('stranger')").await?, "");
+    assert_eq!(new.value("SELECT to_regrole('reporting')").await?, "");
     Ok(())
 }
 
